@@ -28,7 +28,7 @@ const EXCEPTIONS: &[&str] = &[
 
 /// Paths to input and output that clippy's rule does not cover.
 const IO_PATHS: &[&str] =
-    &["nix::", "tokio::", "tokio_rustls::", "ureq::", "sd_notify::", "crate::host", "aws_lc_rs::rand"];
+    &["nix::", "tokio::", "tokio_rustls::", "reqwest::", "sd_notify::", "crate::host", "aws_lc_rs::rand"];
 
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate lies in the repository").to_owned()

@@ -381,7 +381,8 @@ fn install_cargo_deny() -> Result<PathBuf> {
     let root = Cache::open()?.root().join("cargo-tools");
     let deny = root.join("bin/cargo-deny");
     if !deny.is_file() {
-        let mut install = cargo_command(&["install", "--quiet", "--locked", "cargo-deny", "--root"]);
+        // Optimising it takes minutes, and it runs for a second.
+        let mut install = cargo_command(&["install", "--debug", "--quiet", "--locked", "cargo-deny", "--root"]);
         command::run_command(install.arg(&root), "install cargo-deny")?;
     }
     Ok(deny)

@@ -39,9 +39,8 @@ impl Agent<'_> {
 
     /// Starts a control plane's server. It admits machines only after the API server has answered.
     fn serve_as_control_plane(&mut self) -> Result<(), String> {
-        let api = self.this_node.api_client(self.root).map_err(|error| error.to_string())?;
         let mesh = self.mesh.as_ref().map(MeshController::status_reader);
-        let enrolment = Arc::new(EnrolmentServer::new(self.root, &self.this_node, Arc::new(api), mesh)?);
+        let enrolment = Arc::new(EnrolmentServer::new(self.root, &self.this_node, self.api_client.clone(), mesh)?);
         enrolment.serve()?;
         self.enrolment = Some(enrolment);
         Ok(())

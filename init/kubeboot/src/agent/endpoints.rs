@@ -4,6 +4,7 @@
 use model::plan::record::ApiEndpoints;
 use tracing::{info, warn};
 
+use crate::agent::schedule::AgentTask;
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::host::clock;
 use crate::host::kubernetes::api::ApiError;
@@ -17,10 +18,10 @@ const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API 
 
 impl Agent<'_> {
     pub(super) fn update_endpoints(&mut self) -> Result<(), String> {
-        let answer = reconcile::fetch_api_servers(&self.api);
+        let answer = reconcile::fetch_api_servers(&self.api());
         match &answer {
             Err(ApiError::Unreachable { .. }) => self.look_up_endpoints(),
-            _ => self.last_api_contact = clock::monotonic(),
+            _ => self.api_silent_since = None,
         }
         // An answer without addresses says nothing about where the API servers are, so the known addresses stay.
         match answer.map_err(|error| error.to_string())? {
@@ -46,7 +47,8 @@ impl Agent<'_> {
             return;
         }
         self.save_mesh_endpoints();
-        if clock::monotonic().saturating_sub(self.last_api_contact) < API_SILENCE_TIMEOUT {
+        let silent_since = *self.api_silent_since.get_or_insert_with(clock::monotonic);
+        if clock::monotonic().saturating_sub(silent_since) < API_SILENCE_TIMEOUT {
             return;
         }
         let result = match is_control_plane {
@@ -64,7 +66,7 @@ impl Agent<'_> {
         if self.last_lookup_result.update(&result) {
             info!("{result}");
         }
-        self.last_api_contact = clock::monotonic();
+        self.api_silent_since = Some(clock::monotonic());
     }
 
     /// Saves the addresses that the mesh knows, if they are new. This sends no request to any machine.
@@ -87,15 +89,24 @@ impl Agent<'_> {
         reply
     }
 
-    /// Exchanges the addresses of the API servers and the cluster's objects with the mesh.
-    pub(super) fn sync_mesh(&mut self) -> Result<(), String> {
+    pub(super) fn maintain_mesh(&mut self) {
         self.serve_admins();
-        let Some(mesh) = &mut self.mesh else { return Ok(()) };
-        // While enrolment is closed, the API server has not answered yet.
-        let enrolment = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open());
-        let objects = enrolment.map(|enrolment| enrolment.config_maps());
-        let servers = objects.as_ref().map_or(Ok(None), |_| reconcile::fetch_api_servers(&self.api));
-        let reconciled = mesh.reconcile(servers.as_ref().ok().and_then(Option::as_ref), objects.as_deref());
-        servers.map_err(|error| error.to_string()).and(reconciled)
+        let Some(mesh) = &mut self.mesh else { return };
+        mesh.maintain_membership();
+        if mesh.needs_publishing() {
+            self.schedule.trigger(&[AgentTask::MeshRecords]);
+        }
+    }
+
+    /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.
+    pub(super) fn publish_mesh_records(&mut self) -> Result<bool, String> {
+        let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
+        let servers = reconcile::fetch_api_servers(&self.api());
+        if let Some(mesh) = &mut self.mesh {
+            // Removals are published even without the API servers.
+            mesh.publish_records(servers.as_ref().ok().and_then(Option::as_ref), &*enrolment.config_maps())?;
+        }
+        servers.map_err(|error| error.to_string())?;
+        Ok(true)
     }
 }

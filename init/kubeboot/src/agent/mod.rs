@@ -1,16 +1,19 @@
 //! `kubeboot agent`: keeps the cluster's objects and the node's certificates in their desired state while the node
 //! runs.
 //!
-//! The agent has one loop in one thread. Each task has its own interval, and a task that fails is retried sooner,
-//! with backoff. The server for admins, which on a control plane also admits machines to the cluster, has threads of
-//! its own.
+//! The agent has one loop in one thread, which runs the tasks of `schedule`. A task runs when `watches` reports a change
+//! of its objects, or when its interval has passed. A task that fails is retried with backoff. The mesh, discovery and
+//! the server for admins and joining machines have threads of their own.
 
 mod admin_server;
 pub mod balancer;
 mod clock_watch;
 mod endpoints;
+mod schedule;
 mod startup;
+mod watches;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,11 +22,13 @@ use model::console_text::{self, LastMessage};
 use model::exit::Exit;
 use model::kubernetes::addons;
 use model::timeline::{EventKind, StepOutcome};
+use schedule::{AgentTask, Schedule};
 use tracing::{debug, error, info, warn};
 
 use crate::boot::health;
 use crate::host::discovery::service::DuplicateClusterWarning;
 use crate::host::enrolment::control_plane::EnrolmentServer;
+use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::kubernetes::reconcile;
 use crate::host::machine::event_log::EventWriter;
@@ -33,18 +38,6 @@ use crate::host::node::renewal;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, systemd, wait};
 
-/// How often add-ons, node labels, enrolment's objects and admin keys are reconciled.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
-/// How often the agent restores the admission policies and the rejection of removed machines, and deletes expired
-/// tokens.
-const ENFORCEMENT_INTERVAL: Duration = Duration::from_secs(60);
-/// How often certificates are checked. Those with the shortest lifetime are due two days before they expire.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1800);
-/// How often a node looks up the addresses of the API servers. Control planes are added and removed by hand, and one
-/// known control plane that stays is enough.
-const ENDPOINTS_INTERVAL: Duration = Duration::from_secs(30);
-/// How often the agent exchanges its state with the mesh.
-const MESH_INTERVAL: Duration = Duration::from_secs(15);
 /// After this time without an answer from any API server, the node asks a control plane for their addresses, and then
 /// again at this interval.
 const API_SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,61 +63,20 @@ pub struct Args {}
 pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
     let mut events = EventWriter::open(&root);
-    let error = match Agent::new(&root) {
-        Ok(mut agent) => agent.run(&mut events),
-        Err(error) => error,
-    };
+    let Err(error) = Agent::new(&root).and_then(|mut agent| agent.run(&mut events));
     let fix = console_text::suggest_disk_fix(&error).map(|fix| format!(". Fix: {fix}")).unwrap_or_default();
     error!("{error}{fix}");
     events.emit(EventKind::Error { command: "agent".to_owned(), message: error });
     Exit::Failure
 }
 
-/// A task that the agent repeats.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AgentTask {
-    AddOns,
-    /// Restores the admission policies that limit what nodes may do, if somebody changed them.
-    AdmissionPolicies,
-    Enrolment,
-    NodeLabels,
-    /// Records the admins of this machine's settings in the cluster.
-    Admins,
-    /// Keeps removed machines locked out, even if somebody changes the objects that reject them.
-    RemovedNodes,
-    ExpiredTokens,
-    Renewals,
-    /// Updates the addresses of the API servers. A worker's balancer uses them, and so does a control plane that
-    /// returns and needs another one to ask.
-    Endpoints,
-    Mesh,
-}
-
-/// The tasks of a control plane, in the order of their first run. Permissions and add-ons come first because others
-/// wait for them. The admission policies are in force before the first machine is admitted.
-const CONTROL_PLANE_TASKS: &[(AgentTask, Duration)] = &[
-    (AgentTask::AddOns, RECONCILE_INTERVAL),
-    (AgentTask::AdmissionPolicies, ENFORCEMENT_INTERVAL),
-    (AgentTask::Enrolment, RECONCILE_INTERVAL),
-    (AgentTask::Admins, RECONCILE_INTERVAL),
-    (AgentTask::NodeLabels, RECONCILE_INTERVAL),
-    (AgentTask::RemovedNodes, ENFORCEMENT_INTERVAL),
-    (AgentTask::ExpiredTokens, ENFORCEMENT_INTERVAL),
-    (AgentTask::Renewals, RENEWAL_INTERVAL),
-    (AgentTask::Endpoints, ENDPOINTS_INTERVAL),
-    (AgentTask::Mesh, MESH_INTERVAL),
-];
-/// The tasks of a worker. Only its kubelet changes objects of the cluster.
-const WORKER_TASKS: &[(AgentTask, Duration)] = &[
-    (AgentTask::Endpoints, ENDPOINTS_INTERVAL),
-    (AgentTask::Renewals, RENEWAL_INTERVAL),
-    (AgentTask::Mesh, MESH_INTERVAL),
-];
-
 struct Agent<'a> {
     root: &'a SystemRoot,
     this_node: ThisNode,
-    api: ApiClient,
+    api_client: Arc<RenewableApiClient>,
+    schedule: Schedule,
+    /// The number of nodes, up to two, for which the add-ons were last applied.
+    node_count: usize,
     /// Set on a control plane once the agent serves admins. It admits machines once it is open.
     enrolment: Option<Arc<EnrolmentServer>>,
     /// When the agent next tries to start the server for admins. None once it runs.
@@ -133,8 +85,8 @@ struct Agent<'a> {
     mesh: Option<MeshController>,
     /// On a control plane: warns if another cluster was created from the same seed.
     discovery_warning: DuplicateClusterWarning,
-    /// When an API server last answered, or when this node last asked a control plane for their addresses.
-    last_api_contact: Duration,
+    /// Since when no API server has answered, or when this node last asked a control plane for their addresses.
+    api_silent_since: Option<Duration>,
     /// The printed result of the last such query.
     last_lookup_result: LastMessage,
 }
@@ -145,26 +97,30 @@ impl<'a> Agent<'a> {
         let api = this_node.api_client(root).map_err(|error| error.to_string())?;
         Ok(Agent {
             root,
+            schedule: Schedule::new(this_node.is_control_plane()),
+            node_count: 0,
             this_node,
-            api,
+            api_client: Arc::new(RenewableApiClient::new(Arc::new(api))),
             enrolment: None,
             next_serve_attempt: Some(Duration::ZERO),
             mesh: None,
             discovery_warning: DuplicateClusterWarning::default(),
-            last_api_contact: clock::monotonic(),
+            api_silent_since: None,
             last_lookup_result: LastMessage::default(),
         })
     }
 
-    fn run(&mut self, events: &mut EventWriter) -> String {
+    fn api(&self) -> Arc<ApiClient> {
+        self.api_client.api()
+    }
+
+    fn run(&mut self, events: &mut EventWriter) -> Result<Infallible, String> {
         self.start_mesh();
         // This comes before every step that may wait forever, because an admin who looks for a fault connects now.
         self.serve_admins();
         self.start_discovery();
         let mut watch = ClockWatch::new(clock::unix_seconds(), clock::monotonic());
-        if let Err(error) = self.await_etcd_vote(&mut watch, events) {
-            return error;
-        }
+        self.await_etcd_vote(&mut watch, events)?;
         let waited = self.await_api_server(&mut watch, events);
         if waited && self.this_node.is_control_plane() {
             // The kubelet has retried in vain while the API server started, at intervals that grow up to a minute. A
@@ -175,14 +131,14 @@ impl<'a> Agent<'a> {
         }
         self.await_node_ready();
         systemd::notify_ready("the node's other services start");
-        if let Err(error) = self.start_deferred_pods() {
-            return error;
-        }
-        let tasks = if self.this_node.is_control_plane() { CONTROL_PLANE_TASKS } else { WORKER_TASKS };
-        let first_run = |task: AgentTask| {
-            if task == AgentTask::Renewals { clock::monotonic() + FIRST_RENEWAL_DELAY } else { Duration::ZERO }
-        };
-        let mut due: Vec<Duration> = tasks.iter().map(|(task, _)| first_run(*task)).collect();
+        self.start_deferred_pods()?;
+        self.run_loop(watch, events)
+    }
+
+    fn run_loop(&mut self, mut watch: ClockWatch, events: &mut EventWriter) -> Result<Infallible, String> {
+        let changes = watches::start_watches(&self.api_client, self.this_node.is_control_plane())
+            .map_err(|error| format!("start a thread for a watch: {error}"))?;
+        self.schedule.set_next_run(AgentTask::Renewals, clock::monotonic() + FIRST_RENEWAL_DELAY);
         let mut backoff = wait::Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
         let (mut last_warning, mut logged_error) = (LastMessage::default(), LastMessage::default());
         loop {
@@ -194,42 +150,46 @@ impl<'a> Agent<'a> {
                 events.emit(EventKind::Error { command: "agent".to_owned(), message });
             }
             if watch.was_set(clock::unix_seconds(), clock::monotonic()) {
-                let renewals = tasks.iter().zip(&mut due).filter(|((task, _), _)| *task == AgentTask::Renewals);
-                renewals.for_each(|(_, due)| *due = Duration::ZERO);
+                self.schedule.trigger(schedule::CLOCK_DEPENDENT_TASKS);
             }
-            let mut last_error = None;
-            for ((task, interval), due) in tasks.iter().zip(&mut due) {
-                if clock::monotonic() < *due {
-                    continue;
-                }
-                let start = clock::monotonic();
-                let result = self.run_task(*task, events);
-                debug!(?task, ?result, seconds = (clock::monotonic() - start).as_secs_f64(), "ran a task");
-                match result {
-                    Ok(true) => *due = clock::monotonic() + *interval,
-                    // The task is not possible yet, which is no error. The next round tries it again.
-                    Ok(false) => {}
-                    Err(error) => last_error = Some(error),
-                }
-            }
-            match last_error {
-                None => {
+            let pause = match self.run_due_tasks(events) {
+                Ok(()) => {
                     systemd::notify_status(warning.as_deref().unwrap_or("everything is as it should be"));
                     backoff.reset();
                     logged_error = LastMessage::default();
-                    let next = due.iter().min().copied().unwrap_or_default();
-                    let pause = next.saturating_sub(clock::monotonic());
-                    wait::sleep(pause.clamp(MIN_RETRY_PAUSE, MAX_PAUSE));
+                    self.schedule.next_run().saturating_sub(clock::monotonic()).min(MAX_PAUSE)
                 }
-                Some(error) => {
-                    if logged_error.update(&error) {
-                        systemd::notify_status(&error);
-                        warn!("{error}");
+                Err(error) => {
+                    let message = error.to_string();
+                    if logged_error.update(&message) {
+                        systemd::notify_status(&message);
+                        warn!("{message}");
                     }
-                    backoff.pause();
+                    backoff.next_pause()
                 }
+            };
+            wait::sleep(MIN_RETRY_PAUSE);
+            let first_change = changes.recv_timeout(pause.saturating_sub(MIN_RETRY_PAUSE));
+            for tasks in first_change.into_iter().chain(changes.try_iter().take(watches::MAX_QUEUED_CHANGES)) {
+                self.schedule.trigger(tasks);
             }
         }
+    }
+
+    /// Runs every task that is due. Returns the last error.
+    fn run_due_tasks(&mut self, events: &mut EventWriter) -> Result<(), String> {
+        let mut outcome = Ok(());
+        for task in self.schedule.take_due_tasks(clock::monotonic()) {
+            systemd::notify_watchdog();
+            let start = clock::monotonic();
+            let result = self.run_task(task, events);
+            debug!(?task, ?result, seconds = (clock::monotonic() - start).as_secs_f64(), "ran a task");
+            if !matches!(result, Ok(true)) {
+                self.schedule.set_next_run(task, start);
+            }
+            outcome = result.and(outcome);
+        }
+        outcome
     }
 
     /// Runs a task. Returns false if it is not possible yet.
@@ -237,20 +197,30 @@ impl<'a> Agent<'a> {
         let to_message = |error: ApiError| error.to_string();
         match task {
             AgentTask::AddOns => self.reconcile_add_ons(events).map_err(to_message),
+            AgentTask::NodeCount => {
+                if reconcile::count_nodes_up_to_two(&self.api()).map_err(to_message)? != self.node_count {
+                    self.schedule.trigger(&[AgentTask::AddOns]);
+                }
+                Ok(true)
+            }
             AgentTask::NodeLabels => {
-                reconcile::apply_node_labels(&self.api, &self.this_node.node.name, &self.this_node.settings)
+                reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.settings)
                     .map_err(to_message)
             }
-            AgentTask::AdmissionPolicies => reconcile::ensure_policies(&self.api).map(|()| true).map_err(to_message),
+            AgentTask::AdmissionPolicies => reconcile::ensure_policies(&self.api()).map(|()| true).map_err(to_message),
             AgentTask::RemovedNodes => {
-                reconcile::deny_removed_nodes(&self.api, clock::unix_seconds()).map(|()| true).map_err(to_message)
+                reconcile::deny_removed_nodes(&self.api(), clock::unix_seconds()).map(|()| true).map_err(to_message)
             }
             AgentTask::ExpiredTokens => self.delete_expired_tokens(),
             AgentTask::Enrolment => self.open_enrolment(),
             AgentTask::Admins => self.record_admins(),
             AgentTask::Renewals => self.renew_certificates(events),
             AgentTask::Endpoints => self.update_endpoints().map(|()| true),
-            AgentTask::Mesh => self.sync_mesh().map(|()| true),
+            AgentTask::MeshRecords => self.publish_mesh_records(),
+            AgentTask::Mesh => {
+                self.maintain_mesh();
+                Ok(true)
+            }
         }
     }
 
@@ -272,11 +242,13 @@ impl<'a> Agent<'a> {
     }
 
     /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.
-    fn delete_expired_tokens(&self) -> Result<bool, String> {
-        match self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) {
-            Some(enrolment) => enrolment.store.delete_expired_tokens(clock::unix_seconds()),
-            None => Ok(false),
+    fn delete_expired_tokens(&mut self) -> Result<bool, String> {
+        let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
+        if let Some(next_expiry) = enrolment.store.delete_expired_tokens(clock::unix_seconds())? {
+            let remaining = Duration::from_secs(next_expiry.saturating_sub(clock::unix_seconds()));
+            self.schedule.run_by(AgentTask::ExpiredTokens, clock::monotonic().saturating_add(remaining));
         }
+        Ok(true)
     }
 
     /// Does nothing until enrolment is open, so that enrolment never waits for this task.
@@ -287,12 +259,14 @@ impl<'a> Agent<'a> {
         }
     }
 
-    fn reconcile_add_ons(&self, events: &mut EventWriter) -> Result<bool, ApiError> {
+    fn reconcile_add_ons(&mut self, events: &mut EventWriter) -> Result<bool, ApiError> {
         let start = clock::monotonic();
         let has_name_servers = renewal::has_name_servers(self.root);
-        let inputs = addons::AddOnInputs { has_name_servers, node_count: reconcile::count_nodes_up_to_two(&self.api)? };
+        let inputs =
+            addons::AddOnInputs { has_name_servers, node_count: reconcile::count_nodes_up_to_two(&self.api())? };
         let desired = addons::build_addons(&self.this_node.settings, &inputs);
-        let changes = reconcile::apply_addons(&self.api, &desired)?;
+        let changes = reconcile::apply_addons(&self.api(), &desired)?;
+        self.node_count = inputs.node_count;
         for object in &changes.removed {
             info!("removed {object}, which no add-on needs any more");
         }
@@ -318,22 +292,8 @@ impl<'a> Agent<'a> {
         }
         if !renewed.messages.is_empty() {
             // The agent's own client certificate may be among the renewed ones.
-            self.api = self.this_node.api_client(self.root).map_err(|error| error.to_string())?;
-            if let Some(enrolment) = &self.enrolment {
-                enrolment.set_api(Arc::new(self.this_node.api_client(self.root).map_err(|error| error.to_string())?));
-            }
+            self.api_client.set_api(Arc::new(self.this_node.api_client(self.root).map_err(|error| error.to_string())?));
         }
         Ok(true)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::agent::*;
-
-    #[test]
-    fn worker_changes_no_objects_of_the_cluster() {
-        let tasks: Vec<AgentTask> = WORKER_TASKS.iter().map(|(task, _)| *task).collect();
-        assert_eq!(tasks, [AgentTask::Endpoints, AgentTask::Renewals, AgentTask::Mesh]);
     }
 }

@@ -81,7 +81,7 @@ impl Agent<'_> {
             backoff.pause();
         }
         info!("this machine's etcd member has a vote now: the API server starts");
-        self.last_api_contact = clock::monotonic();
+        self.api_silent_since = None;
         self.this_node.etcd_membership = Some(membership.promoted());
         renewal::render_api_server_pods(self.root, &self.this_node).map(drop)
     }
@@ -145,9 +145,7 @@ impl Agent<'_> {
                 warn!("{error}");
             }
         }
-        if let Err(error) = self.sync_mesh() {
-            warn!("{error}");
-        }
+        self.maintain_mesh();
     }
 
     /// Waits until the API server is ready. Returns whether it had to wait, as at each boot of a control plane.
@@ -157,7 +155,7 @@ impl Agent<'_> {
         let mut waited = false;
         let mut next_renewal = clock::monotonic() + FIRST_RENEWAL_DELAY;
         let mut next_removal_check = next_renewal;
-        while !matches!(self.api.get_text("/readyz"), Ok((200, _))) {
+        while !matches!(self.api().get_text("/readyz"), Ok((200, _))) {
             waited = true;
             self.work_while_waiting(watch, &mut next_renewal, events);
             self.look_up_endpoints();
@@ -168,7 +166,7 @@ impl Agent<'_> {
             }
             backoff.pause();
         }
-        self.last_api_contact = clock::monotonic();
+        self.api_silent_since = None;
         waited
     }
 
@@ -180,7 +178,7 @@ impl Agent<'_> {
             return Ok(());
         }
         if !renewal::has_agent_pod_manifests(self.root, &self.this_node)
-            && let Err(error) = reconcile::delete_own_leader_leases(&self.api, &self.this_node.node.name)
+            && let Err(error) = reconcile::delete_own_leader_leases(&self.api(), &self.this_node.node.name)
         {
             warn!("{error}. The leases of this machine's last boot expire by themselves");
         }
@@ -200,10 +198,10 @@ impl Agent<'_> {
             systemd::notify_watchdog();
             let to_message = |error: ApiError| error.to_string();
             if !has_pod_cidr {
-                has_pod_cidr =
-                    reconcile::assign_first_node_cidr(&self.api, node, &self.this_node.settings).map_err(to_message)?;
+                has_pod_cidr = reconcile::assign_first_node_cidr(&self.api(), node, &self.this_node.settings)
+                    .map_err(to_message)?;
             }
-            reconcile::check_node_ready(&self.api, node, &boot_id).map_err(to_message)?
+            reconcile::check_node_ready(&self.api(), node, &boot_id).map_err(to_message)?
         });
         if let Err(timeout) = ready {
             warn!("{timeout}. Everything else starts now");

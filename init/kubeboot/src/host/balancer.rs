@@ -5,7 +5,6 @@ mod connection;
 mod health_check;
 mod pipe;
 mod shared_state;
-pub(super) mod sockets;
 mod watched_file;
 
 use std::convert::Infallible;
@@ -27,6 +26,7 @@ use tracing::{info, warn};
 use crate::host::balancer::health_check::{CheckOutcome, CheckTimeouts};
 use crate::host::balancer::shared_state::{CheckSignals, CheckTask, SharedState};
 use crate::host::balancer::watched_file::WatchedFile;
+use crate::host::runtime::build_runtime;
 use crate::host::{clock, random, systemd};
 
 /// How long a health check waits for the kernel to decide whether a silent machine is gone. The kernel has already sent
@@ -107,8 +107,7 @@ pub fn inherit_listener() -> io::Result<TcpListener> {
 /// # Errors
 /// The balancer can't start. Connections can't cause an error.
 pub fn run(listener: TcpListener, files: BalancerFiles, config: BalancerConfig) -> io::Result<Infallible> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-    runtime.block_on(async {
+    build_runtime()?.block_on(async {
         let mut balancer = BalancerRuntime::new(listener, files, config)?;
         systemd::notify_ready("accepting connections");
         loop {

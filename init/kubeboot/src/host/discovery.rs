@@ -7,24 +7,26 @@ pub mod service;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
-use std::os::fd::AsFd;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::task::Poll;
 use std::time::Duration;
 
-use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
-use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use protocol::discovery::{
     DiscoveredControlPlanes, DiscoveryAnswer, DiscoveryKey, DiscoveryQuery, GROUP_IPV4, GROUP_IPV6, MESSAGE_LENGTH,
     PORT,
 };
+use tokio::io::ReadBuf;
+use tokio::net::UdpSocket;
 
+use crate::host::runtime::{build_runtime, sleep_until};
 use crate::host::{clock, random};
 
-/// Limits the datagrams that one call receives.
-const MAX_DATAGRAMS_PER_READ: usize = 64;
+/// After this many datagrams, a receiver pauses for [`BUSY_PAUSE`], so that a flood never takes the CPU from the node.
+const DATAGRAMS_PER_PAUSE: usize = 64;
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
 /// Time to wait for answers before the next query is sent, in case one was lost.
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -87,66 +89,82 @@ impl DiscoveryNetwork {
     }
 
     /// Opens the sockets that receive other machines' queries.
-    fn open_query_sockets(&self) -> Result<Vec<UdpSocket>, String> {
-        self.open_sockets(
+    fn open_query_sockets(&self) -> Result<DatagramSockets, String> {
+        let sockets = self.open_sockets(
             |own_address, group| {
-                let socket = UdpSocket::bind(group)?;
+                let socket = bind_socket(group)?;
                 if group.ip().is_multicast() {
-                    socket.join_multicast_v4(group.ip(), &own_address)?;
+                    socket.join_multicast_v4(*group.ip(), own_address)?;
                 }
-                socket.set_nonblocking(true).map(|()| socket)
+                Ok(socket)
             },
             |group| {
-                let socket = UdpSocket::bind(group)?;
+                let socket = bind_socket(group)?;
                 socket.join_multicast_v6(group.ip(), group.scope_id())?;
-                socket.set_nonblocking(true).map(|()| socket)
+                Ok(socket)
             },
-        )
+        )?;
+        Ok(DatagramSockets { sockets, received_count: 0 })
     }
 }
 
-/// Waits for sockets to become readable, and identifies them by their index.
-struct SocketPoller(Epoll);
-
-impl SocketPoller {
-    fn new<'a>(sockets: impl Iterator<Item = &'a UdpSocket>) -> io::Result<Self> {
-        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        for (index, socket) in sockets.enumerate() {
-            epoll.add(socket.as_fd(), EpollEvent::new(EpollFlags::EPOLLIN, index as u64))?;
-        }
-        Ok(SocketPoller(epoll))
-    }
-
-    /// Waits for at most `limit` until a socket is readable.
-    fn wait(&self, limit: Duration) -> io::Result<Vec<usize>> {
-        let mut events = [EpollEvent::empty(); 8];
-        let limit = EpollTimeout::try_from(limit + Duration::from_millis(1)).unwrap_or(EpollTimeout::MAX);
-        match self.0.wait(&mut events, limit) {
-            Ok(count) => Ok(events[..count].iter().map(|event| event.data() as usize).collect()),
-            Err(Errno::EINTR) => Ok(Vec::new()),
-            Err(error) => Err(error.into()),
-        }
-    }
+fn bind_socket(address: impl Into<SocketAddr>) -> io::Result<UdpSocket> {
+    let socket = std::net::UdpSocket::bind(address.into())?;
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
 }
 
-/// Receives the waiting datagrams, up to a limit. Returns whether more may be waiting.
-fn receive_datagrams(socket: &UdpSocket, mut handle: impl FnMut(SocketAddr, &[u8])) -> bool {
-    // One byte longer than a message, to recognize datagrams that are too long.
-    let mut buffer = [0; MESSAGE_LENGTH + 1];
-    for _ in 0..MAX_DATAGRAMS_PER_READ {
-        match socket.recv_from(&mut buffer) {
-            Ok((length, from)) => handle(from, &buffer[..length]),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
-            // This is an ICMP error for an earlier datagram. The next call returns the next datagram.
-            Err(_) => {}
+/// One socket for each IP version.
+struct DatagramSockets {
+    sockets: Vec<UdpSocket>,
+    received_count: usize,
+}
+
+struct Datagram {
+    /// Index of the socket that received it.
+    socket: usize,
+    from: SocketAddr,
+    message: Vec<u8>,
+}
+
+impl DatagramSockets {
+    /// Waits for a datagram on any socket. Nothing is lost if the caller drops the future.
+    async fn receive(&mut self) -> Datagram {
+        loop {
+            if self.received_count >= DATAGRAMS_PER_PAUSE {
+                tokio::time::sleep(BUSY_PAUSE).await;
+                self.received_count = 0;
+            }
+            // One byte longer than a message, to recognize datagrams that are too long.
+            let mut buffer = [0; MESSAGE_LENGTH + 1];
+            let mut buffer = ReadBuf::new(&mut buffer);
+            let receive_any = std::future::poll_fn(|context| {
+                // The sockets take turns, so that a flood on one does not hide the other.
+                let sockets =
+                    self.sockets.iter().enumerate().cycle().skip(self.received_count).take(self.sockets.len());
+                let mut polls = sockets
+                    .map(|(index, socket)| socket.poll_recv_from(context, &mut buffer).map(|from| (index, from)));
+                polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+            });
+            let (socket, from) = receive_any.await;
+            self.received_count += 1;
+            // An error is an ICMP message about an earlier datagram.
+            if let Ok(from) = from {
+                return Datagram { socket, from, message: buffer.filled().to_vec() };
+            }
         }
     }
-    true
+
+    async fn send(&self, socket: usize, message: &[u8], to: SocketAddr) -> io::Result<()> {
+        tokio::time::timeout(QUERY_INTERVAL, self.sockets[socket].send_to(message, to)).await?.map(drop)
+    }
 }
 
 /// Sends queries, and receives the answers.
-pub struct DiscoveryClient {
-    sockets: Vec<(UdpSocket, SocketAddr)>,
+struct DiscoveryClient {
+    sockets: DatagramSockets,
+    /// The multicast group of each socket.
+    groups: Vec<SocketAddr>,
     /// The last query that was sent from each socket.
     queries: Vec<DiscoveryQuery>,
 }
@@ -156,50 +174,54 @@ impl DiscoveryClient {
     ///
     /// # Errors
     /// This machine has no multicast; described in a message.
-    pub fn open(network: &DiscoveryNetwork) -> Result<Self, String> {
+    fn open(network: &DiscoveryNetwork) -> Result<Self, String> {
         let sockets = network.open_sockets(
             |own_address, group| {
                 // The kernel sends multicast through the interface that has the socket's address.
-                let socket = UdpSocket::bind((own_address, 0))?;
+                let socket = bind_socket((own_address, 0))?;
                 socket.set_multicast_ttl_v4(1)?;
-                socket.set_nonblocking(true).map(|()| (socket, group.into()))
+                Ok((socket, SocketAddr::from(group)))
             },
             |group| {
                 // The hop limit is 1 by default (RFC 3493 §5.2), and the group's scope is the link.
-                let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
-                socket.set_nonblocking(true).map(|()| (socket, group.into()))
+                let socket = bind_socket((Ipv6Addr::UNSPECIFIED, 0))?;
+                Ok((socket, SocketAddr::from(group)))
             },
         )?;
-        Ok(DiscoveryClient { sockets, queries: Vec::new() })
+        let (sockets, groups) = sockets.into_iter().unzip();
+        Ok(DiscoveryClient { sockets: DatagramSockets { sockets, received_count: 0 }, groups, queries: Vec::new() })
     }
 
     /// Sends a new query from each socket. Answers to earlier queries can't be decrypted any more.
     ///
     /// # Errors
     /// No query could be sent; described in a message.
-    pub fn send_queries(&mut self, key: &DiscoveryKey) -> Result<(), String> {
-        self.queries = self.sockets.iter().map(|_| DiscoveryQuery::new(key, random::generate_bytes())).collect();
+    async fn send_queries(&mut self, key: &DiscoveryKey) -> Result<(), String> {
+        self.queries = self.groups.iter().map(|_| DiscoveryQuery::new(key, random::generate_bytes())).collect();
         let mut errors = Vec::new();
-        for ((socket, group), query) in self.sockets.iter().zip(&self.queries) {
-            if let Err(error) = socket.send_to(&query.message(), group) {
+        for (socket, (group, query)) in self.groups.iter().zip(&self.queries).enumerate() {
+            if let Err(error) = self.sockets.send(socket, &query.message(), *group).await {
                 errors.push(format!("{group}: {error}"));
             }
         }
-        if errors.len() < self.sockets.len() { Ok(()) } else { Err(format!("send a query: {}", errors.join("; "))) }
+        if errors.len() < self.groups.len() { Ok(()) } else { Err(format!("send a query: {}", errors.join("; "))) }
     }
 
-    /// Receives the waiting answers. Returns whether more may be waiting.
-    fn receive_answers(&self, mut handle: impl FnMut(DiscoveryAnswer)) -> bool {
-        let mut more = false;
-        for ((socket, group), query) in self.sockets.iter().zip(&self.queries) {
-            more |= receive_datagrams(socket, |from, message| {
-                // Only answers from discovery's port count, because pods can't send from it.
-                if let Some(answer) = query.open_answer(message).filter(|_| from.port() == group.port()) {
-                    handle(answer);
-                }
-            });
+    /// Passes each answer to the last queries to `handle`, until the monotonic clock shows `end`.
+    async fn receive_answers(&mut self, end: Duration, mut handle: impl FnMut(DiscoveryAnswer)) {
+        loop {
+            let Datagram { socket, from, message } = tokio::select! {
+                // Answers that have arrived count even if this process was not scheduled in time.
+                biased;
+                datagram = self.sockets.receive() => datagram,
+                () = sleep_until(end) => return,
+            };
+            // Only answers from discovery's port count, because pods can't send from it.
+            let query = self.queries.get(socket).filter(|_| from.port() == self.groups[socket].port());
+            if let Some(answer) = query.and_then(|query| query.open_answer(&message)) {
+                handle(answer);
+            }
         }
-        more
     }
 }
 
@@ -220,22 +242,15 @@ fn discover_on_network(
     key: &DiscoveryKey,
     limit: Duration,
 ) -> Result<DiscoveredControlPlanes, String> {
-    let mut client = DiscoveryClient::open(network)?;
-    let poll_error = |error: io::Error| format!("watch discovery's sockets: {error}");
-    let poller = SocketPoller::new(client.sockets.iter().map(|(socket, _)| socket)).map_err(poll_error)?;
-    let mut discovered = DiscoveredControlPlanes::default();
-    let end = clock::monotonic() + limit;
-    while clock::monotonic() < end {
-        client.send_queries(key)?;
-        let next_query = end.min(clock::monotonic() + QUERY_INTERVAL);
-        loop {
-            let remaining = next_query.saturating_sub(clock::monotonic());
-            if remaining.is_zero() {
-                break;
-            }
-            poller.wait(remaining).map_err(poll_error)?;
-            client.receive_answers(|answer| discovered.add(answer));
+    let runtime = build_runtime().map_err(|error| format!("watch discovery's sockets: {error}"))?;
+    runtime.block_on(async {
+        let mut client = DiscoveryClient::open(network)?;
+        let mut discovered = DiscoveredControlPlanes::default();
+        let end = clock::monotonic() + limit;
+        while clock::monotonic() < end {
+            client.send_queries(key).await?;
+            client.receive_answers(end.min(clock::monotonic() + QUERY_INTERVAL), |answer| discovered.add(answer)).await;
         }
-    }
-    Ok(discovered)
+        Ok(discovered)
+    })
 }

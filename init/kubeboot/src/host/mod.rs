@@ -9,6 +9,8 @@ pub mod enrolment;
 pub mod enrolment_client;
 pub mod environment;
 pub mod files;
+pub mod framing;
+pub mod http;
 #[cfg(test)]
 pub(crate) mod isolated_test;
 pub mod kubernetes;
@@ -19,8 +21,10 @@ pub mod node;
 pub mod process;
 pub mod random;
 pub mod root;
+pub mod runtime;
 #[cfg(test)]
 pub(crate) mod sample;
 pub mod supervise;
 pub mod systemd;
+mod tcp;
 pub mod wait;

@@ -1,10 +1,14 @@
 //! Runs external programs with a timeout and bounded output.
 
 use std::fmt;
-use std::io::{self, Read};
-use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{self, Receiver};
-use std::time::{Duration, Instant};
+use std::io;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::Command;
+
+use crate::host::runtime::build_runtime;
 
 /// Maximum number of bytes that are kept of standard output, and of standard error.
 const MAX_OUTPUT_LENGTH: u64 = 4 << 20;
@@ -58,6 +62,8 @@ impl std::error::Error for ProcessError {}
 /// [`ProcessError::Start`], [`ProcessError::TimedOut`] and [`ProcessError::OutputHeldOpen`].
 pub fn capture_output(program: &str, arguments: &[&str], limit: Duration) -> Result<ProcessOutput, ProcessError> {
     let start_error = |error| ProcessError::Start(program.to_owned(), error);
+    let runtime = build_runtime().map_err(start_error)?;
+    let _entered = runtime.enter();
     let mut child = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C.UTF-8")
@@ -66,28 +72,17 @@ pub fn capture_output(program: &str, arguments: &[&str], limit: Duration) -> Res
         .stderr(Stdio::piped())
         .spawn()
         .map_err(start_error)?;
-    // One thread reads each pipe, so that a program that fills one of them does not block.
-    let stdout = read_in_background(child.stdout.take());
-    let stderr = read_in_background(child.stderr.take());
-    let deadline = Instant::now() + limit;
-    let mut pause = Duration::from_millis(1);
-    let status = loop {
-        if let Some(status) = child.try_wait().map_err(start_error)? {
-            break status;
+    let (stdout, stderr) = (drain_pipe(child.stdout.take()), drain_pipe(child.stderr.take()));
+    match runtime.block_on(tokio::time::timeout(limit, async { tokio::join!(child.wait(), stdout, stderr) })) {
+        Ok((status, stdout, stderr)) => Ok(ProcessOutput { status: status.map_err(start_error)?, stdout, stderr }),
+        Err(_) if matches!(child.try_wait(), Ok(Some(_))) => {
+            Err(ProcessError::OutputHeldOpen(program.to_owned(), limit))
         }
-        if Instant::now() >= deadline {
-            let _ = child.kill();
-            let _ = child.wait();
-            return Err(ProcessError::TimedOut(program.to_owned(), limit));
+        Err(_) => {
+            let _ = runtime.block_on(child.kill());
+            Err(ProcessError::TimedOut(program.to_owned(), limit))
         }
-        crate::host::wait::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(20));
-    };
-    let text = |output: Receiver<String>| {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        output.recv_timeout(remaining).map_err(|_| ProcessError::OutputHeldOpen(program.to_owned(), limit))
-    };
-    Ok(ProcessOutput { status, stdout: text(stdout)?, stderr: text(stderr)? })
+    }
 }
 
 /// Runs a program that has to succeed, and returns its standard output.
@@ -105,18 +100,12 @@ pub fn run_program(program: &str, arguments: &[&str], limit: Duration) -> Result
     Err(ProcessError::Status(program.to_owned(), output.status, end))
 }
 
-/// Starts a thread that reads a pipe. The thread ends when no process has the pipe open any more.
-fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
-    let (sender, output) = mpsc::channel();
-    std::thread::spawn(move || sender.send(pipe.map(drain_pipe).unwrap_or_default()));
-    output
-}
-
 /// Reads a pipe to its end and keeps the first [`MAX_OUTPUT_LENGTH`] bytes.
-fn drain_pipe(mut pipe: impl Read) -> String {
+async fn drain_pipe(pipe: Option<impl AsyncRead + Unpin>) -> String {
+    let Some(mut pipe) = pipe else { return String::new() };
     let mut bytes = Vec::new();
-    let _ = pipe.by_ref().take(MAX_OUTPUT_LENGTH).read_to_end(&mut bytes);
-    let _ = io::copy(&mut pipe, &mut io::sink());
+    let _ = (&mut pipe).take(MAX_OUTPUT_LENGTH).read_to_end(&mut bytes).await;
+    let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -138,7 +127,7 @@ mod tests {
 
     #[test]
     fn background_process_does_not_extend_the_timeout() {
-        let start = Instant::now();
+        let start = std::time::Instant::now();
         let error = run_program("sh", &["-c", "sleep 20 &"], Duration::from_millis(500)).unwrap_err();
         assert!(matches!(error, ProcessError::OutputHeldOpen(..)), "{error}");
         assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());

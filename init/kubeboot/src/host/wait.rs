@@ -68,9 +68,14 @@ impl Backoff {
 
     /// Sleeps for the next pause.
     pub fn pause(&mut self) {
+        sleep(self.next_pause());
+    }
+
+    /// Returns the next pause, for a caller that waits by itself.
+    pub fn next_pause(&mut self) -> Duration {
         let pause = self.next;
         self.next = (pause * 2).min(self.limit);
-        sleep(pause.mul_f64(1.0 + compute_jitter() / 4.0));
+        pause.mul_f64(1.0 + compute_jitter() / 4.0)
     }
 }
 

@@ -64,9 +64,9 @@ impl DuplicateClusterWatch {
         self.duplicates != DiscoveredControlPlanes::default()
     }
 
-    /// Returns whether an answer comes from another cluster. This cluster's own control planes answer too.
-    pub fn is_other_cluster(&self, cluster: &ClusterId) -> bool {
-        *cluster != self.own_cluster
+    /// The id of this cluster. Its own answers must not be recorded.
+    pub fn own_cluster(&self) -> ClusterId {
+        self.own_cluster
     }
 
     /// Records the other clusters that answered a query, and returns an event if there is one to report. `now` may

@@ -160,7 +160,7 @@ fn answer_with_a_local_or_multicast_address_is_rejected() {
 fn duplicate_cluster_is_reported_repeated_and_reported_gone() {
     let at = Duration::from_secs;
     let mut watch = DuplicateClusterWatch::new([1; 16], 1_800_000_000);
-    assert_eq!((watch.is_other_cluster(&[1; 16]), watch.is_other_cluster(&[2; 16])), (false, true));
+    assert_eq!(watch.own_cluster(), [1; 16]);
     assert_eq!(watch.record_answers(at(700), DiscoveredControlPlanes::default()), None);
     let Some(DiscoveryEvent::DuplicateCluster(first)) = watch.record_answers(at(730), discover(&[(2, 20)])) else {
         panic!("the first one is reported")

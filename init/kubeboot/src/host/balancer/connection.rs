@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::host::balancer::pipe::PipePool;
 use crate::host::balancer::shared_state::{ServerConnection, SharedState};
-use crate::host::balancer::sockets;
+use crate::host::tcp;
 
 /// Number of chunks that are forwarded in one direction before other connections get their turn.
 const CHUNKS_PER_TURN: usize = 4;
@@ -49,7 +49,7 @@ async fn connect_to_server(state: &Arc<SharedState>) -> Option<(TcpStream, Serve
     loop {
         let (mut connection, dial_timeout) = state.add_connection(&failed_servers)?;
         let address = connection.address;
-        let attempt = timeout(dial_timeout, sockets::open_connection(address, sockets::CLIENT_KEEPALIVE));
+        let attempt = timeout(dial_timeout, tcp::open_connection(None, address, tcp::CLIENT_KEEPALIVE));
         let result = tokio::select! {
             result = attempt => result.ok().and_then(Result::ok),
             () = connection.wait_for_disconnect() => None,

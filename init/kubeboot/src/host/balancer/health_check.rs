@@ -20,8 +20,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::host::balancer::shared_state::{CheckSignals, SharedState};
-use crate::host::balancer::sockets;
 use crate::host::clock;
+use crate::host::tcp;
 
 /// Maximum length of a response, in bytes.
 const MAX_RESPONSE_LENGTH: u64 = 16 << 10;
@@ -158,7 +158,7 @@ impl HealthCheck {
         tls_config: Arc<ClientConfig>,
         timeouts: CheckTimeouts,
     ) -> Result<Duration, HealthCheckResult> {
-        let socket = timeout(timeouts.connect, sockets::open_connection(self.address, sockets::CHECK_KEEPALIVE)).await;
+        let socket = timeout(timeouts.connect, tcp::open_connection(None, self.address, tcp::CHECK_KEEPALIVE)).await;
         let socket = socket
             .map_err(|_| HealthCheckResult::Unreachable { why: "it does not answer".to_owned() })?
             .map_err(|error| classify_error(&error))?;
@@ -212,7 +212,7 @@ struct HealthAnswer {
 impl CheckConnection {
     /// Returns whether the kernel's probes are unanswered.
     fn is_silent(&self) -> bool {
-        sockets::measure_silence(self.stream.get_ref().0) >= sockets::UNANSWERED_PROBE_SILENCE
+        tcp::measure_silence(self.stream.get_ref().0) >= tcp::UNANSWERED_PROBE_SILENCE
     }
 
     /// Waits until the connection ends. An API server sends nothing without a request, so data ends it too.

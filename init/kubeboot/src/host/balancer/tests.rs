@@ -360,7 +360,7 @@ fn connections_to_a_silent_server_are_reset() {
     server.set_mode(FROZEN);
     // These connections fill the server's queue, so its kernel answers no further ones.
     let queued: Vec<_> =
-        (0..4).map(|_| sockets::start_connecting(server.address, sockets::CHECK_KEEPALIVE).unwrap()).collect();
+        (0..4).map(|_| std::net::TcpStream::connect_timeout(&server.address, Duration::from_millis(50))).collect();
     let end = await_end(client);
     assert!(matches!(&end, Err(error) if error.kind() == ErrorKind::ConnectionReset), "{end:?}");
     assert_eq!(balancer.connect_and_read_name().unwrap().1, other);

@@ -2,7 +2,6 @@
 //! cluster that was bootstrapped from the same seed. An error or a panic restarts the service and affects nothing
 //! else.
 
-use std::net::UdpSocket;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,9 +15,10 @@ use protocol::discovery::{
 use protocol::enrolment;
 use tracing::{info, warn};
 
-use crate::host::discovery::{DiscoveryClient, DiscoveryNetwork, SocketPoller, receive_datagrams};
+use crate::host::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
 use crate::host::node::ThisNode;
-use crate::host::{clock, random, supervise, systemd, wait};
+use crate::host::runtime::{build_runtime, sleep_until, spawn_thread};
+use crate::host::{clock, random, supervise, systemd};
 
 /// How long the service waits for answers to its own query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,10 +26,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// and came back is no longer in them, and a switch with IGMP or MLD snooping forgets a member after 260 s if no
 /// router queries it (RFC 9776 §8.4).
 const SOCKET_LIFETIME: Duration = Duration::from_secs(120);
-/// Pause after a read that reached its limit, so that a flood of packets never takes the CPU from the node.
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
-/// Stack size of the thread, in bytes.
-const STACK_SIZE: usize = 256 << 10;
 
 /// Receives the events that the service reports.
 pub type EventHandler = Box<dyn Fn(&DiscoveryEvent) + Send>;
@@ -93,8 +89,7 @@ pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, St
         next_query: Duration::ZERO,
         on_event: Box::new(on_event),
     };
-    let thread = std::thread::Builder::new().name("discovery".to_owned()).stack_size(STACK_SIZE);
-    let spawned = thread.spawn(move || {
+    let spawned = spawn_thread("discovery", move || {
         let run = || {
             service.run(&DiscoveryNetwork::from_address(address)?, clock::monotonic() + SOCKET_LIFETIME)?;
             Ok(ControlFlow::Continue(()))
@@ -110,41 +105,26 @@ pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, St
 impl DiscoveryService {
     /// Answers queries, and sends its own, until `end`.
     fn run(&mut self, network: &DiscoveryNetwork, end: Duration) -> Result<(), String> {
-        let (query_sockets, mut client) = (network.open_query_sockets()?, DiscoveryClient::open(network)?);
-        let poll_error = |error: std::io::Error| format!("watch discovery's sockets: {error}");
-        let client_sockets = client.sockets.iter().map(|(socket, _)| socket);
-        let poller = SocketPoller::new(query_sockets.iter().chain(client_sockets)).map_err(poll_error)?;
-        // The time until which answers are collected, and the control planes that have answered.
-        let mut collecting: Option<(Duration, DiscoveredControlPlanes)> = None;
-        loop {
-            let now = clock::monotonic();
-            match collecting.take_if(|(until, _)| now >= *until) {
-                Some((_, discovered)) => self.evaluate_answers(now, discovered),
-                None if collecting.is_none() && now >= end => return Ok(()),
-                None if collecting.is_none() && now >= self.next_query => {
-                    // A query that can't be sent is treated like a lost one.
-                    let _ = client.send_queries(&self.query_key);
-                    collecting = Some((now + ANSWER_TIMEOUT, DiscoveredControlPlanes::default()));
+        let runtime = build_runtime().map_err(|error| format!("watch discovery's sockets: {error}"))?;
+        runtime.block_on(async {
+            let (mut sockets, mut client) = (network.open_query_sockets()?, DiscoveryClient::open(network)?);
+            loop {
+                self.answer_queries_during(&mut sockets, sleep_until(self.next_query.min(end))).await;
+                if clock::monotonic() >= end {
+                    return Ok(());
                 }
-                None => {}
+                // A query that can't be sent is treated like a lost one.
+                let _ = client.send_queries(&self.query_key).await;
+                let (mut discovered, own_id) = (DiscoveredControlPlanes::default(), self.duplicate_watch.own_cluster());
+                let search = client.receive_answers(clock::monotonic() + ANSWER_TIMEOUT, |answer| {
+                    if answer.cluster_id != own_id {
+                        discovered.add(answer);
+                    }
+                });
+                self.answer_queries_during(&mut sockets, search).await;
+                self.evaluate_answers(clock::monotonic(), discovered);
             }
-            let next = collecting.as_ref().map_or(self.next_query.min(end), |(until, _)| *until);
-            poller.wait(next.saturating_sub(clock::monotonic())).map_err(poll_error)?;
-            let mut more = query_sockets.iter().fold(false, |more, socket| self.answer_queries(socket) | more);
-            more |= client.receive_answers(|answer| {
-                if let Some((_, discovered)) =
-                    collecting.as_mut().filter(|_| self.duplicate_watch.is_other_cluster(&answer.cluster_id))
-                {
-                    discovered.add(answer);
-                }
-            });
-            if let Some(text) = self.responder.report_ignored_queries(clock::monotonic()) {
-                (self.on_event)(&DiscoveryEvent::IgnoredQueries(text));
-            }
-            if more {
-                wait::sleep(BUSY_PAUSE);
-            }
-        }
+        })
     }
 
     fn evaluate_answers(&mut self, now: Duration, discovered: DiscoveredControlPlanes) {
@@ -155,27 +135,37 @@ impl DiscoveryService {
         self.next_query = now + self.duplicate_watch.query_interval(clock::unix_seconds(), jitter);
     }
 
-    /// Answers the queries that wait on one socket. Returns whether more may be waiting.
-    fn answer_queries(&mut self, socket: &UdpSocket) -> bool {
-        receive_datagrams(socket, |from, message| {
-            let answer = self.responder.answer(clock::monotonic(), from.ip(), message, &random::generate_bytes());
+    /// Answers queries until `work` has ended.
+    async fn answer_queries_during(&mut self, sockets: &mut DatagramSockets, work: impl Future<Output = ()>) {
+        tokio::pin!(work);
+        loop {
+            if let Some(text) = self.responder.report_ignored_queries(clock::monotonic()) {
+                (self.on_event)(&DiscoveryEvent::IgnoredQueries(text));
+            }
+            let Datagram { socket, from, message } = tokio::select! {
+                datagram = sockets.receive() => datagram,
+                () = &mut work => return,
+            };
+            let answer = self.responder.answer(clock::monotonic(), from.ip(), &message, &random::generate_bytes());
             if let Some(answer) = answer {
                 // An answer that can't be sent is treated like a lost one.
-                let _ = socket.send_to(&answer, from);
+                let _ = sockets.send(socket, &answer, from).await;
             }
-        })
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::ErrorKind;
+    use std::net::UdpSocket;
 
     use protocol::discovery::DiscoveryQuery;
 
     use crate::host::discovery::discover_on_network;
     use crate::host::discovery::service::*;
     use crate::host::discovery::tests::{build_unicast_network, list_test_networks};
+    use crate::host::wait;
 
     const BOOTSTRAP_KEY: [u8; 32] = [7; 32];
 
@@ -237,7 +227,7 @@ mod tests {
             let mut discovered = run_while_serving(build_service(cluster, Box::new(|_| {})), &network, || {
                 discover(&network, &BOOTSTRAP_KEY)
             });
-            discovered.retain_clusters(|id| service.duplicate_watch.is_other_cluster(id));
+            discovered.retain_clusters(|id| *id != service.duplicate_watch.own_cluster());
             service.evaluate_answers(clock::monotonic(), discovered);
         };
         receive_answers_of(&mut service, 1);
@@ -250,13 +240,13 @@ mod tests {
         assert!(pause <= Duration::from_secs(38), "{pause:?}");
     }
 
-    #[test]
-    fn answer_from_another_port_is_ignored() {
+    #[tokio::test]
+    async fn answer_from_another_port_is_ignored() {
         let network = build_unicast_network();
         let (own_address, group) = network.ipv4.expect("an IPv4 network");
         let mut client = DiscoveryClient::open(&network).expect("a socket");
         let server_socket = UdpSocket::bind(group).expect("a free port");
-        client.send_queries(&DiscoveryKey::from_fingerprint(&compute_fingerprint(&BOOTSTRAP_KEY))).expect("sent");
+        client.send_queries(&DiscoveryKey::from_fingerprint(&compute_fingerprint(&BOOTSTRAP_KEY))).await.expect("sent");
         let mut buffer = [0; 512];
         let (length, from) = server_socket.recv_from(&mut buffer).expect("the query");
         let answer = || {
@@ -267,14 +257,10 @@ mod tests {
         };
         let other_port = UdpSocket::bind((own_address, 0)).expect("a port");
         other_port.send_to(&answer(), from).expect("sent");
-        let poller = SocketPoller::new(client.sockets.iter().map(|(socket, _)| socket)).expect("epoll");
-        assert_eq!(poller.wait(Duration::from_secs(5)).expect("epoll"), [0]);
-        client.receive_answers(|answer| panic!("accepted {answer:?}"));
         server_socket.send_to(&answer(), from).expect("sent");
-        assert_eq!(poller.wait(Duration::from_secs(5)).expect("epoll"), [0]);
-        let mut discovered = DiscoveredControlPlanes::default();
-        client.receive_answers(|answer| discovered.add(answer));
-        assert_eq!(discovered.clusters(), [[1; 16]]);
+        let mut clusters = Vec::new();
+        client.receive_answers(clock::monotonic() + ANSWER_TIMEOUT, |answer| clusters.push(answer.cluster_id)).await;
+        assert_eq!(clusters, [[1; 16]], "one of the two answers");
     }
 
     #[test]

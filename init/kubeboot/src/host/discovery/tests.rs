@@ -25,16 +25,15 @@ pub fn list_test_networks() -> Vec<DiscoveryNetwork> {
         DiscoveryNetwork { ipv4: None, ipv6: Some(SocketAddrV6::new(GROUP_IPV6, find_free_port(), 0, index)) },
     ];
     // Some kernels accept multicast packets on loopback but deliver them to no socket.
-    let works = |network: &DiscoveryNetwork| {
+    let works = async |network: &DiscoveryNetwork| {
         let mut client = DiscoveryClient::open(network).ok()?;
-        let query_sockets = network.open_query_sockets().ok()?;
-        client.send_queries(&DiscoveryKey::from_fingerprint(&[0; 16])).ok()?;
-        let readable = SocketPoller::new(query_sockets.iter()).ok()?.wait(Duration::from_millis(500)).ok()?;
-        (!readable.is_empty()).then_some(())
+        let mut query_sockets = network.open_query_sockets().ok()?;
+        client.send_queries(&DiscoveryKey::from_fingerprint(&[0; 16])).await.ok()?;
+        tokio::time::timeout(Duration::from_millis(500), query_sockets.receive()).await.ok()
     };
     let mut networks = vec![build_unicast_network()];
     for network in multicast {
-        if works(&network).is_some() {
+        if build_runtime().unwrap().block_on(works(&network)).is_some() {
             networks.push(network);
         } else {
             println!("left out, as this kernel has no such multicast on loopback: {network:?}");

@@ -1,21 +1,26 @@
 //! A TLS connection for enrolment. It carries messages with a length prefix, and enforces deadlines.
 //!
-//! Every wait has an absolute deadline. Before each socket call, the socket's timeout is set to the remaining time,
-//! so a client can't extend the deadline by sending a byte now and then.
+//! Every deadline is absolute and covers a whole message, so a client can't extend it by sending a byte now and then.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use model::codec::DecodeError;
-use protocol::enrolment::message::{decode_length_prefix, encode_length_prefix};
 use protocol::enrolment::transcript::{EXPORTER_LABEL, Exporter};
 use protocol::enrolment::{HANDSHAKE_TIMEOUT, MESSAGE_TIMEOUT};
-use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
+use rustls::{ClientConfig, ServerConfig};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::{Handle, Runtime};
+use tokio::time::{Instant, timeout_at};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
 use crate::host::enrolment::tls;
+pub use crate::host::framing::ChannelError;
+use crate::host::framing::{read_message, write_message};
+use crate::host::runtime::build_runtime;
 
 /// The timeouts of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -36,107 +41,66 @@ impl Default for ChannelTimeouts {
 /// Time for the other side to receive the last message before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits the bytes that are received and discarded during that time.
-const MAX_DISCARDED_BYTES: usize = 64 << 10;
+const MAX_DISCARDED_BYTES: u64 = 64 << 10;
 
-/// Why a connection can't be used any more.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChannelError {
-    /// The deadline passed.
-    #[error("no message arrived in time")]
-    TimedOut,
-    /// The other side closed the connection.
-    #[error("the other side closed the connection")]
-    Closed,
-    /// The other side announced a message that is longer than allowed here. Nothing of it was read.
-    #[error("{0}")]
-    TooLong(DecodeError),
-    /// The network or TLS failed; described in a message.
-    #[error("{0}")]
-    Failed(String),
+/// The timeouts of a connection, once they run.
+struct Deadlines {
+    per_message: Duration,
+    end: Instant,
 }
 
-impl From<io::Error> for ChannelError {
-    fn from(error: io::Error) -> Self {
-        match error.kind() {
-            ErrorKind::TimedOut | ErrorKind::WouldBlock => ChannelError::TimedOut,
-            ErrorKind::UnexpectedEof
-            | ErrorKind::ConnectionReset
-            | ErrorKind::ConnectionAborted
-            | ErrorKind::BrokenPipe
-            | ErrorKind::NotConnected => ChannelError::Closed,
-            _ => ChannelError::Failed(error.to_string()),
+impl Deadlines {
+    fn start(timeouts: ChannelTimeouts) -> Self {
+        Deadlines { per_message: timeouts.message, end: Instant::now() + timeouts.total }
+    }
+
+    /// Runs one step of the connection within both timeouts.
+    async fn limit<T, E: Into<ChannelError>>(
+        &self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, ChannelError> {
+        let now = Instant::now();
+        // `timeout_at` would complete a step that needs no wait, however late it is.
+        if now >= self.end {
+            return Err(ChannelError::TimedOut);
         }
+        timeout_at(self.end.min(now + self.per_message), step).await?.map_err(Into::into)
     }
 }
 
-impl From<rustls::Error> for ChannelError {
-    fn from(error: rustls::Error) -> Self {
-        ChannelError::Failed(error.to_string())
-    }
-}
-
-/// A connection after its TLS handshake.
-pub struct Channel {
-    socket: TcpStream,
-    tls: Connection,
+/// A connection after its TLS handshake, for the server's tasks.
+pub struct AsyncChannel {
+    stream: TlsStream<TcpStream>,
     exporter: Exporter,
-    timeouts: ChannelTimeouts,
-    deadline: Instant,
+    deadlines: Deadlines,
 }
 
-impl Channel {
-    /// Connects to a server. The message timeout applies to connecting, and again to the TLS handshake.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub fn connect(
-        address: &SocketAddr,
-        config: Arc<ClientConfig>,
-        timeouts: ChannelTimeouts,
-    ) -> Result<Self, ChannelError> {
-        let start = Instant::now();
-        let socket = TcpStream::connect_timeout(address, timeouts.message.min(timeouts.total))?;
-        Self::complete_handshake(
-            socket,
-            ClientConnection::new(config, tls::build_placeholder_name())?.into(),
-            start,
-            timeouts,
-        )
-    }
-
+impl AsyncChannel {
     /// Completes the TLS handshake of an accepted connection.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub fn accept(
+    pub async fn accept(
         socket: TcpStream,
         config: Arc<ServerConfig>,
         timeouts: ChannelTimeouts,
     ) -> Result<Self, ChannelError> {
-        Self::complete_handshake(socket, ServerConnection::new(config)?.into(), Instant::now(), timeouts)
+        let deadlines = Deadlines::start(timeouts);
+        socket.set_nodelay(true)?;
+        let stream = deadlines.limit(TlsAcceptor::from(config).accept(socket)).await?;
+        let exporter = export_keying_material(stream.get_ref().1)?;
+        Ok(AsyncChannel { stream: stream.into(), exporter, deadlines })
     }
 
-    pub(super) fn complete_handshake(
-        socket: TcpStream,
-        mut tls: Connection,
-        start: Instant,
+    /// Waits for the TCP connection, and completes the TLS handshake as a client. The message timeout applies to each.
+    pub(super) async fn connect(
+        socket: impl Future<Output = io::Result<TcpStream>>,
+        config: Arc<ClientConfig>,
         timeouts: ChannelTimeouts,
     ) -> Result<Self, ChannelError> {
+        let deadlines = Deadlines::start(timeouts);
+        let socket = deadlines.limit(socket).await?;
         socket.set_nodelay(true)?;
-        let deadline = start + timeouts.total;
-        let mut stream =
-            DeadlineStream { socket: &socket, deadline: (Instant::now() + timeouts.message).min(deadline) };
-        while tls.is_handshaking() {
-            let (read, written) = tls.complete_io(&mut stream)?;
-            if read + written == 0 {
-                return Err(ChannelError::Closed);
-            }
-        }
-        while tls.wants_write() {
-            tls.write_tls(&mut stream)?;
-        }
-        let exporter = tls.export_keying_material([0; 32], EXPORTER_LABEL, None)?;
-        Ok(Channel { socket, tls, exporter, timeouts, deadline })
+        let stream = deadlines.limit(TlsConnector::from(config).connect(tls::build_placeholder_name(), socket)).await?;
+        let exporter = export_keying_material(stream.get_ref().1)?;
+        Ok(AsyncChannel { stream: stream.into(), exporter, deadlines })
     }
 
     /// Returns the TLS exporter value, which is unique to this connection.
@@ -144,135 +108,102 @@ impl Channel {
         self.exporter
     }
 
-    /// Starts new timeouts, for the requests that follow a successful handshake.
-    pub fn set_timeouts(&mut self, timeouts: ChannelTimeouts) {
-        (self.timeouts, self.deadline) = (timeouts, Instant::now() + timeouts.total);
+    /// Receives the next message. A message longer than `max_length` is not read.
+    pub async fn receive(&mut self, max_length: usize) -> Result<Zeroizing<Vec<u8>>, ChannelError> {
+        self.deadlines.limit(read_message(&mut self.stream, max_length)).await
     }
 
-    /// Receives the next message, without its length prefix. The buffer is wiped when it is dropped.
-    ///
-    /// # Errors
-    /// See [`ChannelError`]. A message longer than `max_length` is not read.
-    pub fn receive(&mut self, max_length: usize) -> Result<Zeroizing<Vec<u8>>, ChannelError> {
-        let deadline = self.next_deadline();
-        let mut length = [0; 4];
-        self.read_exact(&mut length, deadline)?;
-        let length = decode_length_prefix(length, max_length).map_err(ChannelError::TooLong)?;
-        let mut message = Zeroizing::new(vec![0; length]);
-        self.read_exact(&mut message, deadline)?;
-        Ok(message)
-    }
-
-    fn read_exact(&mut self, mut buffer: &mut [u8], deadline: Instant) -> Result<(), ChannelError> {
-        let mut stream = DeadlineStream { socket: &self.socket, deadline };
-        while !buffer.is_empty() {
-            match self.tls.reader().read(buffer) {
-                Ok(0) => return Err(ChannelError::Closed),
-                Ok(count) => buffer = &mut buffer[count..],
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    let (read, written) = self.tls.complete_io(&mut stream)?;
-                    if read + written == 0 {
-                        return Err(ChannelError::Closed);
-                    }
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends a message.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub fn send(&mut self, message: &[u8]) -> Result<(), ChannelError> {
-        let mut stream = DeadlineStream { socket: &self.socket, deadline: self.next_deadline() };
-        for mut part in [&encode_length_prefix(message)[..], message] {
-            // The TLS writer takes only a limited number of bytes at once.
-            while !part.is_empty() {
-                let count = self.tls.writer().write(part)?;
-                part = &part[count..];
-                while self.tls.wants_write() {
-                    self.tls.write_tls(&mut stream)?;
-                }
-            }
-        }
-        Ok(())
+    pub async fn send(&mut self, message: &[u8]) -> Result<(), ChannelError> {
+        self.deadlines.limit(write_message(&mut self.stream, message)).await
     }
 
     /// Closes the connection so that the other side still receives the last message. Closing a socket with unread
     /// bytes would reset the connection, and the message would be lost.
-    pub fn close(mut self) {
-        let deadline = (Instant::now() + CLOSE_TIMEOUT).min(self.deadline);
-        let mut stream = DeadlineStream { socket: &self.socket, deadline };
-        self.tls.send_close_notify();
-        while self.tls.wants_write() {
-            if self.tls.write_tls(&mut stream).is_err() {
-                return;
-            }
-        }
-        if self.socket.shutdown(Shutdown::Write).is_err() {
-            return;
-        }
-        let (mut remaining, mut discarded) = (MAX_DISCARDED_BYTES, [0; 1024]);
-        while let Ok(count @ 1..) = stream.read(&mut discarded) {
-            remaining = remaining.saturating_sub(count);
-            if remaining == 0 {
-                return;
-            }
-        }
+    pub async fn close(mut self) {
+        let close = async {
+            self.stream.shutdown().await?;
+            tokio::io::copy(&mut self.stream.get_mut().0.take(MAX_DISCARDED_BYTES), &mut tokio::io::sink()).await
+        };
+        let _ = Deadlines { per_message: CLOSE_TIMEOUT, ..self.deadlines }.limit(close).await;
     }
 
-    fn next_deadline(&self) -> Instant {
-        (Instant::now() + self.timeouts.message).min(self.deadline)
+    /// Converts the channel for use on the thread pool of the current runtime.
+    pub fn into_blocking(self) -> Channel {
+        Channel { inner: self, runtime: ChannelRuntime::Server(Handle::current()) }
     }
 }
 
-/// A socket whose calls all end by one deadline.
-struct DeadlineStream<'a> {
-    socket: &'a TcpStream,
-    deadline: Instant,
+fn export_keying_material<Side>(connection: &rustls::ConnectionCommon<Side>) -> io::Result<Exporter> {
+    connection.export_keying_material([0; 32], EXPORTER_LABEL, None).map_err(io::Error::other)
 }
 
-impl DeadlineStream<'_> {
-    fn time_left(&self) -> io::Result<Duration> {
-        let remaining = self.deadline.saturating_duration_since(Instant::now());
-        if remaining.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(remaining) }
-    }
+/// An [`AsyncChannel`] whose methods block: for commands, and for the thread that serves an admin's request.
+pub struct Channel {
+    inner: AsyncChannel,
+    runtime: ChannelRuntime,
+}
 
-    /// Makes a socket call with the remaining time as its timeout. Repeats it after a signal.
-    fn call_before_deadline(
-        &mut self,
-        mut call: impl FnMut(&TcpStream, Duration) -> io::Result<usize>,
-    ) -> io::Result<usize> {
-        loop {
-            match call(self.socket, self.time_left()?) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(ErrorKind::TimedOut.into()),
-                result => return result,
-            }
+enum ChannelRuntime {
+    Own(Runtime),
+    /// The server's thread drives the socket and the timers.
+    Server(Handle),
+}
+
+impl ChannelRuntime {
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        match self {
+            ChannelRuntime::Own(runtime) => runtime.block_on(future),
+            ChannelRuntime::Server(handle) => handle.block_on(future),
         }
     }
 }
 
-impl Read for DeadlineStream<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.call_before_deadline(|mut socket, left| {
-            socket.set_read_timeout(Some(left))?;
-            socket.read(buffer)
-        })
-    }
-}
-
-impl Write for DeadlineStream<'_> {
-    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
-        self.call_before_deadline(|mut socket, left| {
-            socket.set_write_timeout(Some(left))?;
-            socket.write(buffer)
-        })
+impl Channel {
+    /// Connects to a server. The message timeout applies to connecting, and again to the TLS handshake.
+    pub fn connect(
+        address: &SocketAddr,
+        config: Arc<ClientConfig>,
+        timeouts: ChannelTimeouts,
+    ) -> Result<Self, ChannelError> {
+        Self::open(AsyncChannel::connect(TcpStream::connect(address), config, timeouts))
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    /// Completes the TLS handshake of a connection that a test's server has accepted.
+    #[cfg(test)]
+    pub fn accept(
+        socket: std::net::TcpStream,
+        config: Arc<ServerConfig>,
+        timeouts: ChannelTimeouts,
+    ) -> Result<Self, ChannelError> {
+        socket.set_nonblocking(true)?;
+        Self::open(async { AsyncChannel::accept(TcpStream::from_std(socket)?, config, timeouts).await })
+    }
+
+    pub(super) fn open(
+        handshake: impl Future<Output = Result<AsyncChannel, ChannelError>>,
+    ) -> Result<Self, ChannelError> {
+        let runtime = ChannelRuntime::Own(build_runtime()?);
+        Ok(Channel { inner: runtime.block_on(handshake)?, runtime })
+    }
+
+    pub fn exporter(&self) -> Exporter {
+        self.inner.exporter
+    }
+
+    /// Starts new timeouts, for the requests that follow a successful handshake.
+    pub fn set_timeouts(&mut self, timeouts: ChannelTimeouts) {
+        self.inner.deadlines = Deadlines::start(timeouts);
+    }
+
+    pub fn receive(&mut self, max_length: usize) -> Result<Zeroizing<Vec<u8>>, ChannelError> {
+        self.runtime.block_on(self.inner.receive(max_length))
+    }
+
+    pub fn send(&mut self, message: &[u8]) -> Result<(), ChannelError> {
+        self.runtime.block_on(self.inner.send(message))
+    }
+
+    pub fn close(self) {
+        self.runtime.block_on(self.inner.close());
     }
 }

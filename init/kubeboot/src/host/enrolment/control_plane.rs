@@ -25,7 +25,6 @@ use crate::host::admin::service::AdminService;
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::store::{ConfigMapApi, EnrolmentStore, RenewableApiClient};
 use crate::host::enrolment::{issue, server};
-use crate::host::kubernetes::api::ApiClient;
 use crate::host::mesh::MeshStatusReader;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
@@ -58,11 +57,10 @@ impl EnrolmentServer {
     pub fn new(
         root: &SystemRoot,
         this_node: &ThisNode,
-        api: Arc<ApiClient>,
+        api: Arc<RenewableApiClient>,
         mesh: Option<MeshStatusReader>,
     ) -> Result<Self, String> {
         let release = this_node.release.version.parse::<ReleaseVersion>().map_err(|error| error.to_string())?;
-        let api = Arc::new(RenewableApiClient::new(api));
         let admin_service = ControlPlaneAdmin::new(root, this_node, api.clone());
         Ok(EnrolmentServer {
             root: root.clone(),
@@ -79,11 +77,6 @@ impl EnrolmentServer {
             release,
             api_server_releases: RwLock::new(ReleaseRange::single(release)),
         })
-    }
-
-    /// Replaces the API client after its certificate was renewed.
-    pub fn set_api(&self, api: Arc<ApiClient>) {
-        self.api.set_api(api);
     }
 
     /// Returns the access to the cluster's ConfigMaps.

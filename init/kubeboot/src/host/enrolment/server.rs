@@ -1,13 +1,14 @@
 //! The server on TCP port 7440 of control planes and workers. It accepts connections, and executes the effects that
 //! `ServerHandshake` requests.
 //!
-//! Each connection has its own thread with a small stack; `ConnectionLimiter` limits their number. An error or a
-//! panic in one of them ends that connection and nothing else.
+//! Each connection is a task on the server's thread; `ConnectionLimiter` limits their number. Requests to the cluster
+//! and of admins block, so they run on the runtime's thread pool. An error or a panic ends one connection and nothing
+//! else.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,17 +29,17 @@ use protocol::enrolment::server::{
 };
 use protocol::enrolment::transcript::Exporter;
 use rustls::ServerConfig;
+use tokio::net::TcpStream;
+use tokio::task::{JoinSet, LocalSet};
 use tracing::{debug, info};
 
 use crate::host::admin::service::{AdminService, Caller};
 use crate::host::admin::session;
-use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
+use crate::host::clock;
+use crate::host::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
-use crate::host::log::inherit_log;
-use crate::host::{clock, wait};
+use crate::host::runtime::{build_runtime, run_blocking, spawn_thread};
 
-/// Stack size of a connection's thread, in bytes. TLS with ML-KEM needs most of it.
-const STACK_SIZE: usize = 512 << 10;
 /// Limits the connections that wait in the kernel to be accepted.
 const LISTEN_BACKLOG: i32 = 1024;
 /// Limits the rounds of effects after one message. Each round is a lookup, a recorded admission or a grant, and a
@@ -98,13 +99,15 @@ struct ServerState {
 
 struct Connections {
     limiter: ConnectionLimiter,
-    sockets: BTreeMap<ConnectionId, TcpStream>,
+    /// A second handle of each socket. Evicting a connection shuts its socket down instead of aborting its task, so that
+    /// the connection counts until its request to the cluster has ended.
+    sockets: BTreeMap<ConnectionId, std::net::TcpStream>,
     /// For unauthenticated clients, and for clients that knew a fingerprint. The former can't suppress log lines
     /// about the latter.
     log_deduplicators: [LogDeduplicator; 2],
 }
 
-/// Starts the server's threads. They run until the process ends.
+/// Starts the server's thread. It runs until the process ends.
 ///
 /// # Errors
 /// TLS can't be configured, or the thread can't be started; described in a message.
@@ -125,38 +128,57 @@ pub fn start_server(
         log_deduplicators: Default::default(),
     };
     let state = Arc::new(ServerState { backend, tls_config, timeouts, connections: Mutex::new(connections) });
-    let accept = inherit_log(move || accept_connections(&listener, &state));
-    let thread = std::thread::Builder::new().name("enrolment".to_owned()).stack_size(STACK_SIZE);
-    thread.spawn(accept).map(drop).map_err(|error| format!("can't start a thread for enrolment: {error}"))
+    spawn_server(listener, state).map_err(|error| format!("can't start a thread for enrolment: {error}"))
 }
 
-fn accept_connections(listener: &TcpListener, state: &Arc<ServerState>) {
+fn spawn_server(listener: TcpListener, state: Arc<ServerState>) -> io::Result<()> {
+    let runtime = build_runtime()?;
+    listener.set_nonblocking(true)?;
+    let listener = runtime.block_on(async { tokio::net::TcpListener::from_std(listener) })?;
+    spawn_thread("enrolment", move || LocalSet::new().block_on(&runtime, accept_connections(&listener, &state)))
+}
+
+async fn accept_connections(listener: &tokio::net::TcpListener, state: &Arc<ServerState>) {
+    let mut tasks = JoinSet::<()>::new();
     loop {
-        match listener.accept() {
-            Ok((socket, from)) => start_connection(socket, from.ip().to_canonical(), state),
-            Err(error) => {
-                state.log_unauthenticated(&format!("enrolment can't accept connections: {error}"));
-                wait::sleep(ACCEPT_RETRY_PAUSE);
+        tokio::select! {
+            biased;
+            Some(ended) = tasks.join_next() => {
+                // The panic handler has printed the location already.
+                if ended.is_err() {
+                    state.log_unauthenticated("enrolment: serving a connection failed, which is a bug in kubeboot");
+                }
             }
+            accepted = listener.accept() => match accepted {
+                Ok((socket, from)) => {
+                    start_connection(&mut tasks, socket, from.ip().to_canonical(), state);
+                    // Otherwise a burst of new connections would evict those that had no chance to run yet.
+                    tokio::task::yield_now().await;
+                }
+                Err(error) => {
+                    state.log_unauthenticated(&format!("enrolment can't accept connections: {error}"));
+                    tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
+                }
+            },
         }
     }
 }
 
-/// Starts a thread for the connection, or closes it if the limits don't allow it.
-fn start_connection(socket: TcpStream, from: IpAddr, state: &Arc<ServerState>) {
+/// Starts a task for the connection, or closes it if the limits don't allow it.
+fn start_connection(tasks: &mut JoinSet<()>, socket: TcpStream, from: IpAddr, state: &Arc<ServerState>) {
     if state.backend.rejected_ranges().iter().any(|range| range.contains(from)) {
         return state.log_unauthenticated(&format!("enrolment: {from} is a pod's address: not served"));
     }
-    let Ok(handle) = socket.try_clone() else { return };
+    let Ok(handle) = socket.as_fd().try_clone_to_owned() else { return };
     let id = {
         let mut connections = state.lock_connections();
         match connections.limiter.accept(clock::monotonic(), from) {
             AcceptOutcome::Accepted { id, evicted } => {
-                // The thread of the evicted connection notices the end of its stream.
+                // The task of the evicted connection notices the end of its stream.
                 if let Some(socket) = evicted.and_then(|dropped| connections.sockets.remove(&dropped)) {
                     let _ = socket.shutdown(Shutdown::Both);
                 }
-                connections.sockets.insert(id, handle);
+                connections.sockets.insert(id, handle.into());
                 id
             }
             AcceptOutcome::RateLimited => {
@@ -174,16 +196,7 @@ fn start_connection(socket: TcpStream, from: IpAddr, state: &Arc<ServerState>) {
     };
     debug!(id, "enrolment: {from} has connected");
     let guard = ConnectionGuard { id, server: state.clone() };
-    let serve = inherit_log(move || {
-        // The panic handler has printed the location already.
-        if catch_unwind(AssertUnwindSafe(|| serve_connection(socket, from, &guard))).is_err() {
-            guard.server.log_unauthenticated(&format!("enrolment: serving {from} failed, which is a bug in kubeboot"));
-        }
-    });
-    let thread = std::thread::Builder::new().name(format!("enrolment-{id}")).stack_size(STACK_SIZE);
-    if let Err(error) = thread.spawn(serve) {
-        state.log_unauthenticated(&format!("enrolment: no thread for {from}: {error}"));
-    }
+    tasks.spawn_local(async move { serve_connection(socket, from, &guard).await });
 }
 
 impl ServerState {
@@ -252,9 +265,9 @@ impl Drop for ConnectionGuard {
 }
 
 /// Serves one connection from its TLS handshake to its end.
-fn serve_connection(socket: TcpStream, from: IpAddr, guard: &ConnectionGuard) {
+async fn serve_connection(socket: TcpStream, from: IpAddr, guard: &ConnectionGuard) {
     let state = &guard.server;
-    let mut channel = match Channel::accept(socket, state.tls_config.clone(), state.timeouts) {
+    let mut channel = match AsyncChannel::accept(socket, state.tls_config.clone(), state.timeouts).await {
         Ok(channel) => channel,
         Err(reason) => {
             return state.log_unauthenticated(&format!(
@@ -267,9 +280,9 @@ fn serve_connection(socket: TcpStream, from: IpAddr, guard: &ConnectionGuard) {
     let mut handshake =
         ServerHandshake::new(state.backend.build_context(channel.exporter()), state.backend.server_keys());
     while handshake.max_message_length() > 0 {
-        let effects = match channel.receive(handshake.max_message_length()) {
+        let effects = match channel.receive(handshake.max_message_length()).await {
             Ok(message) => handshake.handle(clock::unix_seconds(), ServerEvent::Message(&message)),
-            Err(ChannelError::TooLong(malformed)) => return reject_long_message(channel, from, state, malformed),
+            Err(ChannelError::TooLong(malformed)) => return reject_long_message(channel, from, state, malformed).await,
             Err(ChannelError::TimedOut | ChannelError::Closed) if !guard.is_evicted() => {
                 handshake.handle(clock::unix_seconds(), ServerEvent::TimedOut)
             }
@@ -277,18 +290,22 @@ fn serve_connection(socket: TcpStream, from: IpAddr, guard: &ConnectionGuard) {
                 return state.log_unauthenticated(&format!("enrolment: {from}: {}", guard.describe_error(&reason)));
             }
         };
-        match execute_effects(&mut handshake, effects, &mut channel, from, guard) {
+        match execute_effects(&mut handshake, effects, &mut channel, from, guard).await {
             NextAction::ReadMessage => {}
             NextAction::Close => break,
             NextAction::ServeAdmin(caller) => {
-                if let Some(service) = state.backend.admin_service() {
-                    session::serve_admin(&mut channel, service, &caller, from);
-                }
-                break;
+                let (backend, mut channel) = (state.backend.clone(), channel.into_blocking());
+                let serve = move || {
+                    if let Some(service) = backend.admin_service() {
+                        session::serve_admin(&mut channel, service, &caller, from);
+                    }
+                    channel.close();
+                };
+                return run_blocking(serve).await;
             }
         }
     }
-    channel.close();
+    channel.close().await;
 }
 
 /// What the server does after the effects of a message.
@@ -302,20 +319,25 @@ enum NextAction {
 }
 
 /// Rejects a message that is longer than allowed. It was not read, so no later message can be read either.
-fn reject_long_message(mut channel: Channel, from: IpAddr, state: &ServerState, error: model::codec::DecodeError) {
+async fn reject_long_message(
+    mut channel: AsyncChannel,
+    from: IpAddr,
+    state: &ServerState,
+    error: model::codec::DecodeError,
+) {
     let outcome = HandshakeOutcome::Rejected(RejectionReason::MalformedMessage(error));
     state.log_access(from, &AccessLogEntry { client: ClientClaims::default(), outcome });
     if let Ok(rejection) = Message::Rejection(Rejection::InvalidRequest).encode() {
-        let _ = channel.send(&rejection);
+        let _ = channel.send(&rejection).await;
     }
-    channel.close();
+    channel.close().await;
 }
 
 /// Executes effects, and the effects that follow from their results.
-fn execute_effects(
+async fn execute_effects(
     handshake: &mut ServerHandshake<'_>,
     mut effects: Vec<Effect>,
-    channel: &mut Channel,
+    channel: &mut AsyncChannel,
     from: IpAddr,
     guard: &ConnectionGuard,
 ) -> NextAction {
@@ -328,7 +350,7 @@ fn execute_effects(
             match effect {
                 Effect::Close => return NextAction::Close,
                 Effect::Send(message) => {
-                    if let Err(reason) = channel.send(&message) {
+                    if let Err(reason) = channel.send(&message).await {
                         guard.server.log_unauthenticated(&format!(
                             "enrolment: {from}: an answer did not arrive: {}",
                             guard.describe_error(&reason)
@@ -349,7 +371,7 @@ fn execute_effects(
                     if let Effect::CheckAdmin(key) = &effect {
                         ssh_key = Some(key.clone());
                     }
-                    next = Some(execute_backend_effect(effect, guard));
+                    next = Some(execute_backend_effect(effect, guard).await);
                 }
             }
         }
@@ -362,8 +384,8 @@ fn execute_effects(
 }
 
 /// Executes an effect that needs the backend, unless the connection was evicted in the meantime.
-fn execute_backend_effect(effect: Effect, guard: &ConnectionGuard) -> ServerEvent<'static> {
-    let backend = &guard.server.backend;
+async fn execute_backend_effect(effect: Effect, guard: &ConnectionGuard) -> ServerEvent<'static> {
+    let backend = guard.server.backend.clone();
     // A machine that is about to be recorded has presented a valid credential.
     let stage = if matches!(effect, Effect::RecordAdmission(_)) {
         ConnectionStage::Authenticated
@@ -373,7 +395,7 @@ fn execute_backend_effect(effect: Effect, guard: &ConnectionGuard) -> ServerEven
     if !guard.advance_stage(stage) {
         return ServerEvent::EffectFailed("the server closed the connection to accept a new one".to_owned());
     }
-    let result = match effect {
+    let execute = move || match effect {
         Effect::LoadFacts(query) => backend.load_facts(&query).map(|facts| ServerEvent::FactsLoaded(Box::new(facts))),
         Effect::RecordAdmission(admission) => backend.record_admission(&admission).map(ServerEvent::AdmissionRecorded),
         Effect::IssueGrant { admission, certificates } => {
@@ -385,5 +407,5 @@ fn execute_backend_effect(effect: Effect, guard: &ConnectionGuard) -> ServerEven
         },
         _ => Err("a bug in kubeboot: unexpected effect".to_owned()),
     };
-    result.unwrap_or_else(ServerEvent::EffectFailed)
+    run_blocking(execute).await.unwrap_or_else(ServerEvent::EffectFailed)
 }

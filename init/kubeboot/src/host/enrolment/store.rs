@@ -322,22 +322,22 @@ impl EnrolmentStore {
     }
 
     /// Deletes expired tokens, so that they don't become valid again when a clock is set back. All control planes do
-    /// this at the same time: each object is deleted only in the version that was read. Returns false if more may be
-    /// left.
+    /// this at the same time: each object is deleted only in the version that was read. Returns when to call this
+    /// again, or none if no token is left.
     ///
     /// # Errors
     /// A request failed; described in a message.
-    pub fn delete_expired_tokens(&self, now: UnixSeconds) -> Result<bool, String> {
+    pub fn delete_expired_tokens(&self, now: UnixSeconds) -> Result<Option<UnixSeconds>, String> {
         // A damaged token admits nobody, so it can stay.
         let tokens = self.list_tokens(&mut Vec::new())?;
-        let expired: Vec<TokenObject> = tokens.into_iter().filter(|token| token.record.expires_at <= now).collect();
+        let (expired, valid): (Vec<_>, Vec<_>) = tokens.into_iter().partition(|token| token.record.expires_at <= now);
         let mut all_deleted = expired.len() <= MAX_TOKENS_PER_CLEANUP;
         for token in expired.iter().take(MAX_TOKENS_PER_CLEANUP) {
             let (name, resource_version) = (token.name(), token.resource_version.clone().unwrap_or_default());
             all_deleted &=
                 self.config_maps.send_request(&ApiRequest::Delete { name, resource_version })? != ApiResponse::Conflict;
         }
-        Ok(all_deleted)
+        Ok(if all_deleted { valid.iter().map(|token| token.record.expires_at).min() } else { Some(now) })
     }
 
     /// Deletes a token by its object's name. Returns false if there is none.

@@ -1,5 +1,6 @@
 //! Lets a worker join a real control plane with a real API server, and uses the credentials that it gets.
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use model::kubernetes::{addons, kubeconfig};
@@ -10,9 +11,11 @@ use model::token::{NodeRole, Seed};
 use serde_json::{Value, json};
 
 use crate::host::enrolment::control_plane::EnrolmentServer;
+use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::real;
 use crate::host::enrolment_client::*;
 use crate::host::kubernetes::api::ApiClient;
+use crate::host::kubernetes::api::watch::WatchTarget;
 use crate::host::kubernetes::reconcile;
 use crate::host::node::joined_node_files;
 
@@ -109,8 +112,9 @@ fn worker_joins_and_has_only_the_permissions_of_its_agent() {
     let _api = real::start_etcd_and_api_server(&founder, &[program("ETCD"), program("KUBE_APISERVER")], folder.path());
     let admin = real::create_admin_client(&founder);
     real::wait_for_api(&admin, folder.path());
-    let enrolment =
-        Arc::new(real::open_enrolment(EnrolmentServer::new(&founder, &founder_node, admin.clone(), None).unwrap()));
+    let enrolment = Arc::new(real::open_enrolment(
+        EnrolmentServer::new(&founder, &founder_node, Arc::new(RenewableApiClient::new(admin.clone())), None).unwrap(),
+    ));
     enrolment.prepare_objects().unwrap();
     let server = real::serve_on_loopback(&enrolment);
     let w1 = build_node("w-1");
@@ -141,6 +145,7 @@ fn worker_joins_and_has_only_the_permissions_of_its_agent() {
         reconcile::fetch_api_servers(&api).map_err(|error| error.to_string())
     });
     assert_eq!(api_servers.unwrap(), Some(ApiEndpoints::new(servers)));
+    assert!(api.watch(&WatchTarget::api_servers(), || ControlFlow::Break(())).unwrap().is_break());
     assert!(reconcile::check_node_ready(&api, "w-1", "boot").unwrap().is_err());
     api.get("/api/v1/namespaces/kube-system/pods?fieldSelector=spec.nodeName%3Dw-1").unwrap();
     for forbidden in

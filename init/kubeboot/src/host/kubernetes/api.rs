@@ -1,44 +1,60 @@
-//! A small client for the Kubernetes API: HTTPS with a client certificate, JSON, one request at a time.
+//! A small client for the Kubernetes API: HTTPS with a client certificate, and JSON.
 //!
 //! kubeboot makes few kinds of requests, so it needs no generated types: a manifest is data, and server-side apply
 //! accepts it as it is (Kubernetes API conventions; KEP-555).
 
+pub mod watch;
+
 use std::collections::BTreeMap;
-use std::fmt;
+use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
+use reqwest::Method;
+use reqwest::blocking::{Client, RequestBuilder, Response};
+use reqwest::header::{ACCEPT, CONTENT_TYPE};
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Deserialize;
 use serde_json::Value;
 use tracing::debug;
-use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsProvider, parse_pem};
-use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use zeroize::Zeroizing;
+
+use crate::host::http;
 
 /// The field manager of the objects that kubeboot applies.
 pub const FIELD_MANAGER: &str = "kubeboot";
+const JSON: &str = "application/json";
 /// Time limit for a whole request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for the TCP and TLS handshakes together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many unused connections stay open, and for how long. A burst of joining machines opens many.
+const MAX_IDLE_CONNECTIONS: usize = 3;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Largest response that is read, in bytes.
 const MAX_RESPONSE_SIZE: u64 = 32 << 20;
 
 /// The reason why a request failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     /// The kubeconfig can't be used.
+    #[error("the kubeconfig can't be used: {0}")]
     Kubeconfig(String),
     /// Nothing answered at the server's address, or what answered is not an API server.
+    #[error("no API server answers at {server}: {reason}")]
     Unreachable {
         /// The server's URL.
         server: String,
         /// What went wrong.
-        reason: String,
+        reason: io::Error,
     },
     /// The server returned an error.
+    #[error("{request} was answered with {status}: {message}")]
     ErrorResponse {
         /// The request, such as `GET /api/v1/nodes/x`.
         request: String,
@@ -59,23 +75,9 @@ impl ApiError {
     }
 }
 
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ApiError::Kubeconfig(reason) => write!(f, "the kubeconfig can't be used: {reason}"),
-            ApiError::Unreachable { server, reason } => write!(f, "no API server answers at {server}: {reason}"),
-            ApiError::ErrorResponse { request, status, message } => {
-                write!(f, "{request} was answered with {status}: {message}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for ApiError {}
-
 /// A client for one API server. It keeps its connection open between requests.
 pub struct ApiClient {
-    agent: ureq::Agent,
+    client: Client,
     server: String,
     /// `apiVersion` → kind → resource. Requested from the server once.
     resources: Mutex<BTreeMap<String, BTreeMap<String, ApiResource>>>,
@@ -130,7 +132,7 @@ impl ApiClient {
             None => Self::new(&server, &ca, identity),
             Some(tls_name) => {
                 let (url, address) = resolve_tls_server_name(&server, tls_name).map_err(failed)?;
-                Self::build(&url, &ca, identity, Some(address))
+                Self::build(&url, &ca, identity, Some((tls_name, address)))
             }
         }
     }
@@ -144,42 +146,38 @@ impl ApiClient {
         Self::build(server, ca, identity, None)
     }
 
-    /// `fixed_address` is the server's address if the host name in the URL is only for TLS.
+    /// `fixed_address` is the URL's host name with the server's address, if that name is only for TLS.
     fn build(
         server: &str,
         ca: &[u8],
         identity: Option<(&[u8], &[u8])>,
-        fixed_address: Option<SocketAddr>,
+        fixed_address: Option<(&str, SocketAddr)>,
     ) -> Result<Self, ApiError> {
-        let roots = parse_certificates(ca, "the certificate authority")?;
-        let client = match identity {
-            None => None,
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(parse_certificates(ca, "the certificate authority")?);
+        let tls = match identity {
+            None => http::configure_tls(roots).with_no_client_auth(),
             Some((chain, key)) => {
-                let key = PrivateKey::from_pem(key).map_err(|error| ApiError::Kubeconfig(format!("key: {error}")))?;
-                Some(ClientCert::new_with_certs(&parse_certificates(chain, "the client certificate")?, key))
+                // The parser's error may quote the key.
+                let key = PrivateKeyDer::from_pem_slice(key)
+                    .map_err(|_| ApiError::Kubeconfig("expected a private key in PEM, found none".to_owned()))?;
+                http::configure_tls(roots)
+                    .with_client_auth_cert(parse_certificates(chain, "the client certificate")?, key)
+                    .map_err(|error| ApiError::Kubeconfig(format!("the client's key: {error}")))?
             }
         };
-        let tls = TlsConfig::builder()
-            .provider(TlsProvider::Rustls)
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .client_cert(client)
-            .build();
-        let config = ureq::Agent::config_builder()
-            .tls_config(tls)
+        let mut builder = http::configure_client(tls)
             .https_only(true)
-            .proxy(None)
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .timeout_connect(Some(Duration::from_secs(3)))
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .user_agent(concat!("kubeboot/", env!("CARGO_PKG_VERSION")))
-            .build();
-        let agent = match fixed_address {
-            None => config.new_agent(),
-            Some(address) => ureq::Agent::with_parts(config, DefaultConnector::default(), FixedResolver(address)),
-        };
-        Ok(ApiClient { agent, server: server.trim_end_matches('/').to_owned(), resources: Mutex::default() })
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
+            .pool_idle_timeout(IDLE_TIMEOUT);
+        if let Some((name, address)) = fixed_address {
+            builder = builder.resolve(name, address);
+        }
+        let client = builder
+            .build()
+            .map_err(|error| ApiError::Unreachable { server: server.to_owned(), reason: http::extract_cause(error) })?;
+        Ok(ApiClient { client, server: server.trim_end_matches('/').to_owned(), resources: Mutex::default() })
     }
 
     /// Returns the server's URL, `https://HOST:PORT`.
@@ -192,7 +190,8 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Unreachable`].
     pub fn get_text(&self, path: &str) -> Result<(u16, String), ApiError> {
-        self.read_response(self.agent.get(self.url(path)).call())
+        let response = self.build_request(Method::GET, path).send().map_err(|error| self.unreachable_error(error))?;
+        Ok((response.status().as_u16(), self.read_text(response)?))
     }
 
     /// Sends GET for an object or a list.
@@ -200,7 +199,7 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`].
     pub fn get(&self, path: &str) -> Result<Value, ApiError> {
-        self.read_json("GET", path, self.agent.get(self.url(path)).header("Accept", "application/json").call())
+        self.get_with_timeout(path, REQUEST_TIMEOUT)
     }
 
     /// Like [`ApiClient::get`], with a shorter time limit for the whole request.
@@ -208,8 +207,7 @@ impl ApiClient {
     /// # Errors
     /// As [`ApiClient::get`].
     pub fn get_with_timeout(&self, path: &str, timeout: Duration) -> Result<Value, ApiError> {
-        let request = self.agent.get(self.url(path)).header("Accept", "application/json");
-        self.read_json("GET", path, request.config().timeout_global(Some(timeout.min(REQUEST_TIMEOUT))).build().call())
+        self.request_json(self.build_request(Method::GET, path).timeout(timeout.min(REQUEST_TIMEOUT)))
     }
 
     /// Sends GET for an object. Returns none if it does not exist.
@@ -226,10 +224,8 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`] (also if the server does not know the kind).
     pub fn apply(&self, object: &Value) -> Result<Value, ApiError> {
-        let path = self.object_path(object)?;
-        let query = format!("{path}?fieldManager={FIELD_MANAGER}&force=true");
-        let request = self.agent.patch(self.url(&query)).content_type("application/apply-patch+yaml");
-        self.read_json("PATCH", &path, request.send(object.to_string().as_bytes()))
+        let path = format!("{}?fieldManager={FIELD_MANAGER}&force=true", self.object_path(object)?);
+        self.send_object(self.build_request(Method::PATCH, &path), "application/apply-patch+yaml", object)
     }
 
     /// Sends a JSON merge patch (RFC 7386).
@@ -237,9 +233,8 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`].
     pub fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
-        let query = format!("{path}?fieldManager={FIELD_MANAGER}");
-        let request = self.agent.patch(self.url(&query)).content_type("application/merge-patch+json");
-        self.read_json("PATCH", path, request.send(patch.to_string().as_bytes()))
+        let path = format!("{path}?fieldManager={FIELD_MANAGER}");
+        self.send_object(self.build_request(Method::PATCH, &path), "application/merge-patch+json", patch)
     }
 
     /// Sends PUT to replace an object. The object names the resource version that it replaces.
@@ -247,8 +242,7 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`].
     pub fn put(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
-        let request = self.agent.put(self.url(path)).content_type("application/json");
-        self.read_json("PUT", path, request.send(object.to_string().as_bytes()))
+        self.send_object(self.build_request(Method::PUT, path), JSON, object)
     }
 
     /// Sends POST to create an object. `path` is that of its collection.
@@ -256,8 +250,7 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`] with status 409 if an object with this name exists.
     pub fn post(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
-        let request = self.agent.post(self.url(path)).content_type("application/json");
-        self.read_json("POST", path, request.send(object.to_string().as_bytes()))
+        self.post_with_timeout(path, object, REQUEST_TIMEOUT)
     }
 
     /// Asks whether the server would let a node create this object: sends POST as a dry run and impersonates the node.
@@ -266,12 +259,12 @@ impl ApiClient {
     /// # Errors
     /// As [`ApiClient::post`].
     pub fn dry_run_post_as_node(&self, path: &str, object: &Value, node: &str, uid: &str) -> Result<Value, ApiError> {
-        let request = self.agent.post(self.url(&format!("{path}?dryRun=All"))).content_type("application/json");
-        let request = request
+        let request = self
+            .build_request(Method::POST, &format!("{path}?dryRun=All"))
             .header("Impersonate-User", format!("system:node:{node}"))
             .header("Impersonate-Group", "system:nodes")
             .header("Impersonate-Uid", uid);
-        self.read_json("POST", path, request.send(object.to_string().as_bytes()))
+        self.send_object(request, JSON, object)
     }
 
     /// Like [`ApiClient::post`], with a shorter time limit for the whole request.
@@ -279,9 +272,7 @@ impl ApiClient {
     /// # Errors
     /// As [`ApiClient::post`]. After a timeout it is unknown whether the object was created.
     pub fn post_with_timeout(&self, path: &str, object: &Value, timeout: Duration) -> Result<Value, ApiError> {
-        let request = self.agent.post(self.url(path)).content_type("application/json");
-        let request = request.config().timeout_global(Some(timeout.min(REQUEST_TIMEOUT))).build();
-        self.read_json("POST", path, request.send(object.to_string().as_bytes()))
+        self.send_object(self.build_request(Method::POST, path).timeout(timeout.min(REQUEST_TIMEOUT)), JSON, object)
     }
 
     /// Sends DELETE for an object, on the condition that it still has this resource version.
@@ -295,8 +286,7 @@ impl ApiClient {
             "kind": "DeleteOptions",
             "preconditions": {"resourceVersion": version},
         });
-        let request = self.agent.delete(self.url(path)).force_send_body().content_type("application/json");
-        self.read_json("DELETE", path, request.send(options.to_string().as_bytes()))
+        self.send_object(self.build_request(Method::DELETE, path), JSON, &options)
     }
 
     /// Sends DELETE for an object. Returns whether it existed.
@@ -305,7 +295,7 @@ impl ApiClient {
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`].
     pub fn delete(&self, path: &str) -> Result<bool, ApiError> {
         let query = format!("{path}?propagationPolicy=Background");
-        Ok(not_found_to_none(self.read_json("DELETE", path, self.agent.delete(self.url(&query)).call()))?.is_some())
+        Ok(not_found_to_none(self.request_json(self.build_request(Method::DELETE, &query)))?.is_some())
     }
 
     /// Returns the path of an object, from its `apiVersion`, `kind`, namespace and name.
@@ -354,42 +344,45 @@ impl ApiClient {
         Ok(resource)
     }
 
-    fn url(&self, path: &str) -> String {
-        format!("{}{path}", self.server)
+    fn build_request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.client.request(method, format!("{}{path}", self.server)).timeout(REQUEST_TIMEOUT)
     }
 
-    fn unreachable_error(&self, reason: impl fmt::Display) -> ApiError {
-        ApiError::Unreachable { server: self.server.clone(), reason: reason.to_string() }
+    fn unreachable_error(&self, error: impl std::error::Error + 'static) -> ApiError {
+        ApiError::Unreachable { server: self.server.clone(), reason: http::extract_cause(error) }
     }
 
-    fn read_response(
-        &self,
-        result: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
-    ) -> Result<(u16, String), ApiError> {
-        let mut response = result.map_err(|error| self.unreachable_error(error))?;
-        let text = response.body_mut().with_config().limit(MAX_RESPONSE_SIZE).read_to_string();
-        Ok((response.status().as_u16(), text.map_err(|error| self.unreachable_error(error))?))
+    fn read_text(&self, response: Response) -> Result<String, ApiError> {
+        let mut body = Vec::new();
+        http::read_body(response, MAX_RESPONSE_SIZE, &mut body).map_err(|error| self.unreachable_error(error))?;
+        String::from_utf8(body).map_err(|error| self.unreachable_error(error))
     }
 
-    fn read_json(
-        &self,
-        method: &str,
-        path: &str,
-        result: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
-    ) -> Result<Value, ApiError> {
-        let response = self.read_response(result);
-        match &response {
-            Ok((status, _)) => debug!(server = self.server, status, "{method} {path}"),
-            Err(error) => debug!("{method} {path}: {error}"),
+    fn send_object(&self, request: RequestBuilder, content_type: &str, object: &Value) -> Result<Value, ApiError> {
+        self.request_json(request.header(CONTENT_TYPE, content_type).body(object.to_string()))
+    }
+
+    fn request_json(&self, request: RequestBuilder) -> Result<Value, ApiError> {
+        let text = self.read_text(self.expect_success(request.header(ACCEPT, JSON))?)?;
+        serde_json::from_str(&text)
+            .map_err(|_| self.unreachable_error(io::Error::other("expected JSON, found something else")))
+    }
+
+    /// Sends a request. Returns the response, with its body unread, if its status means success.
+    fn expect_success(&self, request: RequestBuilder) -> Result<Response, ApiError> {
+        let request = request.build().map_err(|error| self.unreachable_error(error))?;
+        let name = format!("{} {}", request.method(), request.url().path());
+        let response = self.client.execute(request).map_err(|error| self.unreachable_error(error));
+        let response = response.inspect_err(|error| debug!("{name}: {error}"))?;
+        let status = response.status().as_u16();
+        debug!(server = self.server, status, "{name}");
+        if response.status().is_success() {
+            return Ok(response);
         }
-        let (status, text) = response?;
-        let value: Option<Value> = serde_json::from_str(&text).ok();
-        if (200..300).contains(&status) {
-            return value.ok_or_else(|| self.unreachable_error("expected JSON, found something else"));
-        }
-        let server_message = value.as_ref().and_then(|status| status.get("message")).and_then(Value::as_str);
-        let message = server_message.unwrap_or(text.trim()).chars().take(500).collect();
-        Err(ApiError::ErrorResponse { request: format!("{method} {path}"), status, message })
+        let text = self.read_text(response)?;
+        let value: Value = serde_json::from_str(&text).unwrap_or_default();
+        let message = value["message"].as_str().unwrap_or(text.trim()).chars().take(500).collect();
+        Err(ApiError::ErrorResponse { request: name, status, message })
     }
 }
 
@@ -399,23 +392,6 @@ fn resolve_tls_server_name(server: &str, name: &str) -> Result<(String, SocketAd
     let address = address
         .ok_or_else(|| format!("tls-server-name needs a server of the form https://ADDRESS:PORT, found {server}"))?;
     Ok((format!("https://{name}:{}", address.port()), address))
-}
-
-/// A resolver that returns the same address for every name.
-#[derive(Debug)]
-struct FixedResolver(SocketAddr);
-
-impl Resolver for FixedResolver {
-    fn resolve(
-        &self,
-        _: &ureq::http::Uri,
-        _: &ureq::config::Config,
-        _: NextTimeout,
-    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
-        let mut addresses = self.empty();
-        addresses.push(self.0);
-        Ok(addresses)
-    }
 }
 
 /// The core group `v1` has another path than all other groups.
@@ -431,14 +407,9 @@ fn not_found_to_none(result: Result<Value, ApiError>) -> Result<Option<Value>, A
     }
 }
 
-fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<Certificate<'static>>, ApiError> {
-    let mut certificates = Vec::new();
-    for item in parse_pem(pem) {
-        let item = item.map_err(|error| ApiError::Kubeconfig(format!("{what}: {error}")))?;
-        if let PemItem::Certificate(certificate) = item {
-            certificates.push(certificate);
-        }
-    }
+fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, ApiError> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let certificates = certificates.map_err(|error| ApiError::Kubeconfig(format!("{what}: {error}")))?;
     if certificates.is_empty() {
         return Err(ApiError::Kubeconfig(format!("{what}: expected a certificate in PEM, found none")));
     }

@@ -1,10 +1,12 @@
 //! Queries services on this machine: HTTP health endpoints on loopback, and the cluster's DNS.
 
-use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::io::{self, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use model::health::dns;
+
+use crate::host::http;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -13,18 +15,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// Nothing listens on the port, or the response is not HTTP.
 pub fn send_http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
-    let mut stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-    // With HTTP/1.0 the server closes the connection after the body, so no length has to be parsed.
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
-    let mut answer = Vec::new();
-    stream.take(4096).read_to_end(&mut answer)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
-    let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.trim().to_owned()).unwrap_or_default();
-    let status = status.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "expected an HTTP answer"))?;
-    Ok((status, body))
+    let tls = http::configure_tls(rustls::RootCertStore::empty()).with_no_client_auth();
+    let client = http::configure_client(tls).build().map_err(http::extract_cause)?;
+    let request = client.get(format!("http://{address}{path}")).timeout(2 * RESPONSE_TIMEOUT);
+    let response = request.send().map_err(http::extract_cause)?;
+    let (status, mut body) = (response.status().as_u16(), Vec::new());
+    response.take(4096).read_to_end(&mut body).map_err(http::extract_cause)?;
+    Ok((status, String::from_utf8_lossy(&body).trim().to_owned()))
 }
 
 /// Asks the DNS server at `server` for the address of `name`.
@@ -58,6 +55,7 @@ pub fn resolve_name(server: IpAddr, name: &str) -> Result<IpAddr, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
     use std::net::TcpListener;
 
     use crate::host::kubernetes::probe::*;
@@ -74,7 +72,7 @@ mod tests {
             String::from_utf8_lossy(&request[..length]).into_owned()
         });
         assert_eq!(send_http_get(address, "/readyz").unwrap(), (503, "no leader".to_owned()));
-        assert!(server.join().unwrap().starts_with("GET /readyz HTTP/1.0\r\n"));
+        assert!(server.join().unwrap().starts_with("GET /readyz HTTP/1.1\r\n"));
     }
 
     #[test]

@@ -59,7 +59,7 @@ impl MeshController {
             publisher: RecordPublisher::default(),
             key_refresh: GossipKeyRefresh::default(),
         };
-        controller.update_seeds(None);
+        controller.update_seeds();
         Ok(controller)
     }
 
@@ -81,28 +81,31 @@ impl MeshController {
         Some(servers)
     }
 
-    /// Does the tasks that are due. `servers` are the API servers, and `objects` gives access to the cluster's
-    /// objects; only a control plane has them.
+    /// Updates the seeds and the mesh key if that is due. This needs no API server.
+    pub fn maintain_membership(&mut self) {
+        self.update_seeds();
+        self.refresh_mesh_key();
+    }
+
+    /// See [`RecordPublisher::needs_round`].
+    pub fn needs_publishing(&self) -> bool {
+        self.publisher.needs_round(&self.handle)
+    }
+
+    /// On a control plane: publishes the API servers, the admins and the removed nodes.
     ///
     /// # Errors
     /// A request to the API fails, or an object is damaged.
-    pub fn reconcile(
+    pub fn publish_records(
         &mut self,
         servers: Option<&ApiEndpoints>,
-        objects: Option<&dyn ConfigMapApi>,
+        objects: &dyn ConfigMapApi,
     ) -> Result<(), String> {
-        self.update_seeds(servers);
-        self.refresh_mesh_key(servers);
-        match objects {
-            Some(objects) => {
-                self.publisher.publish(&self.handle, servers, &collect_settings_keys(&self.this_node.settings), objects)
-            }
-            None => Ok(()),
-        }
+        self.publisher.publish(&self.handle, servers, &collect_settings_keys(&self.this_node.settings), objects)
     }
 
     /// Tells the mesh the control planes' addresses if they have changed.
-    fn update_seeds(&mut self, servers: Option<&ApiEndpoints>) {
+    fn update_seeds(&mut self) {
         let now = clock::monotonic();
         // Look them up often at first: a control plane knows the others only once the API server answers.
         let is_urgent = self.seeds.is_empty() || is_isolated(now, self.handle.status().last_heard);
@@ -113,7 +116,7 @@ impl MeshController {
         self.last_seed_lookup = Some(now);
         let own_address = SocketAddr::new(self.this_node.node.address, PORT);
         let addresses =
-            self.known_servers(servers).into_iter().flat_map(|server| enrolment_client::resolve_ip_addresses(&server));
+            self.known_servers().into_iter().flat_map(|server| enrolment_client::resolve_ip_addresses(&server));
         let seeds: BTreeSet<SocketAddr> = addresses.map(|address| SocketAddr::new(address, PORT)).collect();
         let seeds: Vec<SocketAddr> = seeds.into_iter().filter(|seed| *seed != own_address).collect();
         // If no name can be resolved, the mesh keeps the previous addresses.
@@ -124,27 +127,20 @@ impl MeshController {
     }
 
     /// Lists the control planes that this node knows.
-    fn known_servers(&self, endpoints: Option<&ApiEndpoints>) -> Vec<ServerAddress> {
-        let mut known = enrolment_client::list_known_servers(&self.root, &self.this_node.settings.join);
-        let api_servers = endpoints.map(|record| record.servers.as_slice()).unwrap_or_default();
-        for server in api_servers.iter().map(|server| ServerAddress::from_ip(server.ip())) {
-            if !known.contains(&server) {
-                known.push(server);
-            }
-        }
-        known
+    fn known_servers(&self) -> Vec<ServerAddress> {
+        enrolment_client::list_known_servers(&self.root, &self.this_node.settings.join)
     }
 
     /// Asks a control plane for the newest mesh key if no member answers, or if a newer key exists that this node did
     /// not get. The node authenticates with its node key.
-    fn refresh_mesh_key(&mut self, endpoints: Option<&ApiEndpoints>) {
+    fn refresh_mesh_key(&mut self) {
         let (status, now) = (self.handle.status(), clock::monotonic());
         let [jitter] = random::generate_bytes();
         let due = self.key_refresh.poll(now, status.last_heard, status.is_key_outdated, jitter);
         let Some(reason) = due.filter(|_| status.silent.is_none()) else { return };
         let own_address = ServerAddress::from_ip(self.this_node.node.address);
         let servers: Vec<ServerAddress> =
-            self.known_servers(endpoints).into_iter().filter(|server| *server != own_address).collect();
+            self.known_servers().into_iter().filter(|server| *server != own_address).collect();
         if servers.is_empty() {
             return;
         }

@@ -1,11 +1,10 @@
-//! The mesh's thread: an epoll(7) loop over non-blocking sockets. The state machine in `protocol::mesh` makes the
-//! decisions.
+//! The mesh's loop: it passes packets, streams, timers and commands to the state machine in `protocol::mesh`, and
+//! executes its actions. Files are written between two waits, so no write is cancelled or overtaken.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
 use model::certificates::statement::NodeStatement;
@@ -13,40 +12,48 @@ use model::certificates::{Sign as _, UnixSeconds};
 use model::cluster_records::NodeRecord;
 use model::paths;
 use model::token::NodeRole;
-use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use protocol::mesh::envelope::MAX_PACKET;
 use protocol::mesh::publish::{self, ClusterFacts, KnownAdmins, UnsignedRecord};
 use protocol::mesh::view::MeshView;
 use protocol::mesh::{
-    ClusterVerifier, Liveness, LocalNode, Mesh, MeshAction, MeshConfig, MeshCounters, MeshEvent, MeshKey, NodeId, Time,
-    derive_stream_address,
+    ClusterVerifier, Liveness, LocalNode, Mesh, MeshAction, MeshConfig, MeshCounters, MeshEvent, MeshKey, NodeId,
+    StreamId, Time, derive_stream_address,
 };
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixStream};
+use tokio::sync::mpsc::Receiver;
 use tracing::{debug, info};
 use zeroize::Zeroizing;
 
 use crate::host::enrolment::issue;
 use crate::host::mesh::members_socket::MembersSocket;
 use crate::host::mesh::signer::RecordSigner;
-use crate::host::mesh::streams::{FIRST_TOKEN, MeshStreams, StreamEvent};
+use crate::host::mesh::stream::StreamEvent;
+use crate::host::mesh::streams::MeshStreams;
 use crate::host::mesh::tls::MeshTlsConfig;
 use crate::host::mesh::{DriverConfig, MeshCommand, SharedState, disk};
 use crate::host::node::keys::{self, Ed25519Key};
+use crate::host::runtime::sleep_until;
 use crate::host::{clock, files, random};
 
-/// epoll(7) tokens of all sockets that are no streams.
-const PACKETS_TOKEN: u64 = 0;
-const STREAMS_TOKEN: u64 = 1;
-const MEMBERS_TOKEN: u64 = 2;
-const WAKE_TOKEN: u64 = 3;
-/// Maximum number of events per epoll call, and of packets per event.
-const MAX_EVENTS: usize = 64;
-const MAX_PACKETS_PER_EVENT: usize = 256;
 /// Maximum time between two checks whether records are still valid.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum time between two log lines about dropped packets.
 const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum time that epoll waits, whatever the mesh asks for.
-const MAX_WAIT: Duration = Duration::from_secs(10);
+/// Pause after a connection can't be accepted, for example without free file descriptors.
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// What ended a wait of the loop.
+enum Wakeup {
+    Timer,
+    SeedsChanged,
+    /// The length of a packet, and its sender.
+    Packet(io::Result<(usize, SocketAddr)>),
+    Connection(io::Result<(TcpStream, SocketAddr)>),
+    MembersQuery(io::Result<UnixStream>),
+    Stream(StreamId, StreamEvent),
+    /// None if the agent has dropped its handle.
+    Command(Option<MeshCommand>),
+}
 
 /// Why the driver stopped without an error.
 pub enum DriverExit {
@@ -62,7 +69,6 @@ pub struct MeshDriver<'a> {
     config: &'a DriverConfig,
     shared: Arc<SharedState>,
     mesh: Mesh,
-    epoll: Epoll,
     udp_socket: UdpSocket,
     tcp_listener: TcpListener,
     members_socket: MembersSocket,
@@ -111,7 +117,7 @@ impl<'a> MeshDriver<'a> {
     ///
     /// # Errors
     /// A file is missing or damaged, or a port is in use.
-    pub fn start(config: &'a DriverConfig, shared: Arc<SharedState>) -> Result<Self, String> {
+    pub async fn start(config: &'a DriverConfig, shared: Arc<SharedState>) -> Result<Self, String> {
         let root = &config.root;
         let pem = files::read_optional(&root.path(paths::NODE_KEY));
         let pem = pem.map_err(|error| format!("read {}: {error}", paths::NODE_KEY))?.map(Zeroizing::new);
@@ -122,9 +128,10 @@ impl<'a> MeshDriver<'a> {
         let mesh_key = disk::read_mesh_key(root)?;
         let statement = load_statement(config, &node_key);
         let address = config.address;
-        let udp_socket = UdpSocket::bind(address).map_err(|error| format!("listen on UDP {address}: {error}"))?;
+        let udp_socket = UdpSocket::bind(address).await.map_err(|error| format!("listen on UDP {address}: {error}"))?;
         let streams = derive_stream_address(address);
-        let tcp_listener = TcpListener::bind(streams).map_err(|error| format!("listen on TCP {streams}: {error}"))?;
+        let tcp_listener =
+            TcpListener::bind(streams).await.map_err(|error| format!("listen on TCP {streams}: {error}"))?;
         let opened = MembersSocket::new(&config.members_socket);
         let members_socket =
             opened.map_err(|error| format!("listen at {}: {error}", config.members_socket.display()))?;
@@ -148,15 +155,13 @@ impl<'a> MeshDriver<'a> {
         let mesh = Mesh::new(to_mesh_time(clock::monotonic()), mesh_config);
         let mesh =
             mesh.map_err(|reason| format!("the mesh can't announce this node ({}): {reason}", config.node_name))?;
-        let failed = |error: io::Error| format!("watch the mesh's sockets: {error}");
-        let epoll =
-            MeshDriver::register_sockets(&udp_socket, &tcp_listener, &members_socket, &shared).map_err(failed)?;
+        // Packets are sent without waiting, which fails until tokio has seen the socket writable once.
+        udp_socket.writable().await.map_err(|error| format!("send from UDP {address}: {error}"))?;
         let streams = MeshStreams::new(tls, address.ip());
         Ok(MeshDriver {
             config,
             shared,
             mesh,
-            epoll,
             udp_socket,
             tcp_listener,
             members_socket,
@@ -173,86 +178,60 @@ impl<'a> MeshDriver<'a> {
         })
     }
 
-    fn register_sockets(
-        udp_socket: &UdpSocket,
-        tcp_listener: &TcpListener,
-        members_socket: &MembersSocket,
-        shared: &SharedState,
-    ) -> io::Result<Epoll> {
-        udp_socket.set_nonblocking(true)?;
-        tcp_listener.set_nonblocking(true)?;
-        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let readable = |token| EpollEvent::new(EpollFlags::EPOLLIN, token);
-        epoll.add(udp_socket, readable(PACKETS_TOKEN))?;
-        epoll.add(tcp_listener, readable(STREAMS_TOKEN))?;
-        epoll.add(&members_socket.listener, readable(MEMBERS_TOKEN))?;
-        epoll.add(&shared.wake, readable(WAKE_TOKEN))?;
-        Ok(epoll)
-    }
-
     /// Runs until the agent drops its handle.
     ///
     /// # Errors
-    /// epoll fails, or a generation can't be saved.
-    pub fn run(mut self, commands: &Receiver<MeshCommand>) -> Result<DriverExit, String> {
+    /// A generation can't be saved.
+    pub async fn run(mut self, commands: &mut Receiver<MeshCommand>) -> Result<DriverExit, String> {
         // The actions that are due at the start come with the first event.
         self.process_event(MeshEvent::Tick)?;
+        self.update_seeds()?;
+        // One byte more than the maximum, to detect longer packets.
+        let mut packet = [0; MAX_PACKET + 1];
         loop {
-            let mut events = [EpollEvent::empty(); MAX_EVENTS];
-            let count = match self.epoll.wait(&mut events, self.epoll_timeout()) {
-                Ok(count) => count,
-                Err(nix::errno::Errno::EINTR) => 0,
-                Err(error) => return Err(format!("wait for the mesh's sockets: {error}")),
+            self.update_status();
+            let wakeup = tokio::select! {
+                () = sleep_until(Duration::from_micros(self.wake_at).min(self.next_record_check)) => Wakeup::Timer,
+                () = self.shared.seeds_changed.notified() => Wakeup::SeedsChanged,
+                received = self.udp_socket.recv_from(&mut packet) => Wakeup::Packet(received),
+                accepted = self.tcp_listener.accept() => Wakeup::Connection(accepted),
+                client = self.members_socket.accept() => Wakeup::MembersQuery(client),
+                (id, event) = self.streams.next_event() => Wakeup::Stream(id, event),
+                command = commands.recv() => Wakeup::Command(command),
             };
             // The tick comes before the packets: a late tick tells the mesh that this machine was stalled, and
             // packets must not delay it further.
-            let now = clock::monotonic();
-            if to_mesh_time(now) >= self.wake_at {
+            let now = to_mesh_time(clock::monotonic());
+            if now >= self.wake_at {
                 self.process_event(MeshEvent::Tick)?;
             }
-            for event in &events[..count] {
-                match event.data() {
-                    PACKETS_TOKEN => self.receive_packets()?,
-                    STREAMS_TOKEN => {
-                        let stream_events = self.streams.accept(&self.epoll, now, &self.tcp_listener);
-                        self.handle_stream_events(stream_events)?;
+            match wakeup {
+                Wakeup::SeedsChanged => self.update_seeds()?,
+                Wakeup::Packet(Ok((length @ ..=MAX_PACKET, from))) => {
+                    self.process_event(MeshEvent::Packet { from, bytes: &packet[..length] })?;
+                }
+                // An error is an ICMP message: nobody listens at some address. The mesh detects this by itself.
+                Wakeup::Timer | Wakeup::Packet(_) => {}
+                Wakeup::Connection(Ok((socket, from))) => {
+                    self.streams.accept(socket, from.ip());
+                    // Otherwise a burst of new connections would evict those that had no chance to run yet.
+                    tokio::task::yield_now().await;
+                }
+                Wakeup::MembersQuery(Ok(client)) => {
+                    self.members_socket.answer(client, &MeshView::new(&self.mesh, now, self.silent.as_deref()));
+                }
+                Wakeup::Connection(Err(_)) | Wakeup::MembersQuery(Err(_)) => {
+                    tokio::time::sleep(ACCEPT_RETRY_PAUSE).await
+                }
+                Wakeup::Stream(id, event) => self.handle_stream_event(id, &event)?,
+                Wakeup::Command(None) => return Ok(DriverExit::HandleDropped),
+                Wakeup::Command(Some(command)) => {
+                    if let Some(exit) = self.execute_command(command)? {
+                        return Ok(exit);
                     }
-                    MEMBERS_TOKEN => self.members_socket.answer_requests(|| {
-                        MeshView::new(&self.mesh, to_mesh_time(clock::monotonic()), self.silent.as_deref())
-                    }),
-                    WAKE_TOKEN => drop(self.shared.wake.read()),
-                    token @ FIRST_TOKEN.. => {
-                        let stream_events = self.streams.handle_ready(&self.epoll, token);
-                        self.handle_stream_events(stream_events)?;
-                    }
-                    _ => {}
                 }
             }
-            self.update_seeds()?;
-            let expired = self.streams.close_expired(&self.epoll, now);
-            self.handle_stream_events(expired)?;
-            loop {
-                match commands.try_recv() {
-                    Ok(command) => {
-                        if let Some(exit) = self.execute_command(command)? {
-                            return Ok(exit);
-                        }
-                    }
-                    Err(TryRecvError::Empty) => break,
-                    Err(TryRecvError::Disconnected) => return Ok(DriverExit::HandleDropped),
-                }
-            }
-            self.update_status();
         }
-    }
-
-    fn epoll_timeout(&self) -> EpollTimeout {
-        let now = clock::monotonic();
-        let wake = Duration::from_micros(self.wake_at);
-        let next = self.streams.next_deadline().map_or(wake, |deadline| deadline.min(wake)).min(self.next_record_check);
-        // Rounded up: after a wait that is too short, the loop would run once without anything to do.
-        let pause = next.saturating_sub(now).min(MAX_WAIT).as_micros().div_ceil(1000);
-        EpollTimeout::from(u16::try_from(pause).unwrap_or(u16::MAX))
     }
 
     /// Tells the mesh where to look for members, if the addresses have changed.
@@ -265,76 +244,38 @@ impl<'a> MeshDriver<'a> {
         Ok(())
     }
 
-    fn receive_packets(&mut self) -> Result<(), String> {
-        // One byte more than the maximum, to detect longer packets.
-        let mut bytes = [0; MAX_PACKET + 1];
-        for _ in 0..MAX_PACKETS_PER_EVENT {
-            match self.udp_socket.recv_from(&mut bytes) {
-                Ok((count, _)) if count > MAX_PACKET => {}
-                Ok((count, from)) => self.process_event(MeshEvent::Packet { from, bytes: &bytes[..count] })?,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                // An ICMP error for an earlier packet: nobody listens at that address. The mesh detects this by itself.
-                Err(_) => {}
+    fn handle_stream_event(&mut self, stream: StreamId, event: &StreamEvent) -> Result<(), String> {
+        let event = match event {
+            StreamEvent::Opened => MeshEvent::StreamOpened(stream),
+            StreamEvent::Accepted(peer) => {
+                self.streams.mark_as_verified(stream, self.mesh.member(peer).is_some());
+                MeshEvent::StreamAccepted { stream, peer: *peer }
             }
-        }
-        Ok(())
-    }
-
-    fn handle_stream_events(&mut self, events: impl IntoIterator<Item = StreamEvent>) -> Result<(), String> {
-        for event in events {
-            match &event {
-                StreamEvent::Opened(id) => self.process_event(MeshEvent::StreamOpened(*id))?,
-                StreamEvent::Accepted(id, peer) => {
-                    if self.mesh.member(peer).is_some() {
-                        self.streams.mark_as_member(*id);
-                    }
-                    self.process_event(MeshEvent::StreamAccepted { stream: *id, peer: *peer })?;
-                }
-                StreamEvent::Message(id, bytes) => {
-                    self.process_event(MeshEvent::StreamMessage { stream: *id, bytes })?
-                }
-                StreamEvent::Closed(id) => self.process_event(MeshEvent::StreamClosed(*id))?,
-            }
-        }
-        Ok(())
+            StreamEvent::Message(bytes) => MeshEvent::StreamMessage { stream, bytes },
+            StreamEvent::Closed => MeshEvent::StreamClosed(stream),
+        };
+        self.process_event(event)
     }
 
     /// Passes an event to the mesh and executes the actions that it returns.
     fn process_event(&mut self, event: MeshEvent<'_>) -> Result<(), String> {
-        let mut actions: VecDeque<MeshAction> = self.mesh.handle_event(to_mesh_time(clock::monotonic()), event).into();
-        while let Some(action) = actions.pop_front() {
-            let closed = match action {
-                MeshAction::OpenStream { stream, peer, address } => {
-                    let opened = self.streams.open(&self.epoll, clock::monotonic(), (stream, peer), address);
-                    opened.is_err().then_some(stream)
-                }
-                MeshAction::SendOnStream { stream, bytes } => match self.streams.send(&self.epoll, stream, &bytes) {
-                    Some(StreamEvent::Closed(closed)) => Some(closed),
-                    _ => None,
-                },
-                other => {
-                    self.execute_action(other)?;
-                    None
-                }
-            };
-            if let Some(closed) = closed {
-                actions
-                    .extend(self.mesh.handle_event(to_mesh_time(clock::monotonic()), MeshEvent::StreamClosed(closed)));
-            }
-        }
-        Ok(())
+        let actions = self.mesh.handle_event(to_mesh_time(clock::monotonic()), event);
+        actions.into_iter().try_for_each(|action| self.execute_action(action))
     }
 
     fn execute_action(&mut self, action: MeshAction) -> Result<(), String> {
         let root = &self.config.root;
         match action {
             // The mesh tolerates lost packets, so a failed send needs no handling.
-            MeshAction::SendPacket { to, packet } => drop(self.udp_socket.send_to(&packet, to)),
+            MeshAction::SendPacket { to, packet } => drop(self.udp_socket.try_send_to(&packet, to)),
             MeshAction::WakeAt(time) => self.wake_at = time,
-            MeshAction::CloseStream(stream) => self.streams.close(&self.epoll, clock::monotonic(), stream),
+            MeshAction::OpenStream { stream, peer, address } => self.streams.open(stream, peer, address),
+            MeshAction::SendOnStream { stream, bytes } => self.streams.send(stream, bytes),
+            MeshAction::CloseStream(stream) => self.streams.close(stream),
             MeshAction::MemberChanged { id, state } => self.log_member_change(id, state),
             MeshAction::PersistRecord(record) => {
                 self.next_record_check = Duration::ZERO;
+                self.shared.status().record_changes += 1;
                 log_error(disk::write_record(root, &record));
             }
             MeshAction::MemberEvicted(id) => {
@@ -356,7 +297,6 @@ impl<'a> MeshDriver<'a> {
                  token"
                     .to_owned(),
             ),
-            MeshAction::OpenStream { .. } | MeshAction::SendOnStream { .. } => {}
         }
         Ok(())
     }

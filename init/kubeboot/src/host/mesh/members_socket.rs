@@ -2,11 +2,9 @@
 //! document.
 
 use std::fs::Permissions;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use model::exit::Exit;
@@ -14,6 +12,10 @@ use model::paths;
 use protocol::admin::RequestError;
 use protocol::mesh::text::{MembersError, build_members_error};
 use protocol::mesh::view::MeshView;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tracing::warn;
 
 use crate::host::files;
 use crate::host::root::SystemRoot;
@@ -24,8 +26,6 @@ const MAX_CONCURRENT_ANSWERS: usize = 4;
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an answer in bytes: enough for 8,192 members with all fields at their maximum length.
 const MAX_ANSWER_SIZE: u64 = 8 << 20;
-/// Stack size of a thread that writes an answer.
-const THREAD_STACK_SIZE: usize = 64 << 10;
 
 /// Why the agent did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -46,10 +46,10 @@ pub enum MembersQueryError {
 
 /// The socket on which the mesh's thread listens. Its file is removed when this is dropped.
 pub(super) struct MembersSocket {
-    pub(super) listener: UnixListener,
+    listener: UnixListener,
     path: PathBuf,
-    /// Each thread that writes an answer holds a clone, so the reference count limits their number.
-    active_answers: Arc<()>,
+    /// The tasks that write answers.
+    answers: JoinSet<()>,
 }
 
 impl MembersSocket {
@@ -62,26 +62,24 @@ impl MembersSocket {
         // Between the two calls, the umask of the systemd unit keeps other users out.
         let listener = UnixListener::bind(path)?;
         std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
-        listener.set_nonblocking(true)?;
-        Ok(MembersSocket { listener, path: path.to_owned(), active_answers: Arc::new(()) })
+        Ok(MembersSocket { listener, path: path.to_owned(), answers: JoinSet::new() })
     }
 
-    /// Answers all waiting clients. Each answer is written by its own thread, so that a slow client does not block
-    /// the mesh.
-    pub(super) fn answer_requests(&self, view: impl Fn() -> MeshView) {
-        while let Ok((client, _)) = self.listener.accept() {
-            if Arc::strong_count(&self.active_answers) > MAX_CONCURRENT_ANSWERS {
-                continue;
-            }
-            let (text, permit) = (serde_json::to_vec(&view()).unwrap_or_default(), self.active_answers.clone());
-            let write = move || {
-                let _permit = permit;
-                let _ = write_answer(client, &text);
-            };
-            let thread = std::thread::Builder::new().name("members".to_owned()).stack_size(THREAD_STACK_SIZE);
-            // If no thread can be started, the connection is closed, and the client reports that.
-            let _ = thread.spawn(write);
+    /// Waits for a client, once fewer than the maximum are being answered.
+    pub(super) async fn accept(&mut self) -> io::Result<UnixStream> {
+        if self.answers.len() >= MAX_CONCURRENT_ANSWERS
+            && let Some(Err(error)) = self.answers.join_next().await
+        {
+            warn!("mesh: listing the members failed: {error}");
         }
+        Ok(self.listener.accept().await?.0)
+    }
+
+    /// Writes the answer in a task, so that a slow client does not block the mesh.
+    pub(super) fn answer(&mut self, mut client: UnixStream, view: &MeshView) {
+        let text = serde_json::to_vec(view).unwrap_or_default();
+        // The client reports an incomplete answer.
+        self.answers.spawn(async move { drop(tokio::time::timeout(SOCKET_TIMEOUT, client.write_all(&text)).await) });
     }
 }
 
@@ -89,12 +87,6 @@ impl Drop for MembersSocket {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
-}
-
-fn write_answer(mut client: UnixStream, text: &[u8]) -> io::Result<()> {
-    client.set_nonblocking(false)?;
-    client.set_write_timeout(Some(SOCKET_TIMEOUT))?;
-    client.write_all(text)
 }
 
 /// Asks the agent on this machine for the members.
@@ -107,7 +99,7 @@ pub fn query_agent(root: &SystemRoot) -> Result<MeshView, MembersQueryError> {
         ErrorKind::PermissionDenied => MembersQueryError::NotRoot,
         _ => MembersQueryError::Failed { error },
     };
-    let agent = UnixStream::connect(root.path(paths::MEMBERS_SOCKET)).map_err(failed)?;
+    let agent = std::os::unix::net::UnixStream::connect(root.path(paths::MEMBERS_SOCKET)).map_err(failed)?;
     let mut text = Vec::new();
     agent.set_read_timeout(Some(SOCKET_TIMEOUT)).map_err(failed)?;
     agent.take(MAX_ANSWER_SIZE).read_to_end(&mut text).map_err(failed)?;

@@ -17,27 +17,24 @@ mod tests;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use model::paths;
 use model::plan::record::ApiEndpoints;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use protocol::mesh::PORT;
 use protocol::mesh::publish::{ClusterFacts, KnownAdmins};
+use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
-use crate::host::log::inherit_log;
 use crate::host::mesh::driver::{DriverExit, MeshDriver};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
+use crate::host::runtime::{build_runtime, spawn_thread};
 use crate::host::{clock, supervise};
 
 /// Maximum number of queued commands. Further ones are dropped; the agent sends them again in its next round.
 const MAX_QUEUED_COMMANDS: usize = 32;
-/// Stack size of the mesh's thread. TLS with ML-KEM needs most of it.
-const THREAD_STACK_SIZE: usize = 1 << 20;
 
 /// Configuration of the mesh's thread.
 pub struct DriverConfig {
@@ -98,6 +95,8 @@ pub struct MeshStatus {
     pub key_epoch: u64,
     /// Whether another node has a newer key that this node did not get.
     pub is_key_outdated: bool,
+    /// Counts the records that the mesh has stored or replaced.
+    pub record_changes: u64,
     /// The API servers from the mesh's record, while it is valid.
     pub endpoints: Option<ApiEndpoints>,
     /// The admins from the mesh's records, while they are valid.
@@ -107,11 +106,12 @@ pub struct MeshStatus {
 }
 
 /// State that the mesh's thread shares with the agent.
+#[derive(Default)]
 struct SharedState {
     status: Mutex<MeshStatus>,
     /// Addresses at which to look for members. They are stored here so that they survive a restart of the mesh.
     seeds: Mutex<Vec<SocketAddr>>,
-    wake: EventFd,
+    seeds_changed: Notify,
 }
 
 impl SharedState {
@@ -142,29 +142,26 @@ impl MeshStatusReader {
     #[cfg(test)]
     pub(super) fn with_admins(admins: KnownAdmins) -> Self {
         let status = MeshStatus { key_epoch: 1, admins: Some(Arc::new(admins)), ..MeshStatus::default() };
-        let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC).expect("an eventfd");
-        MeshStatusReader(Arc::new(SharedState { status: Mutex::new(status), seeds: Mutex::default(), wake }))
+        MeshStatusReader(Arc::new(SharedState { status: Mutex::new(status), ..SharedState::default() }))
     }
 }
 
 /// The agent's handle for the mesh's thread. The thread ends when the handle is dropped.
 pub struct MeshHandle {
-    commands: Option<SyncSender<MeshCommand>>,
+    commands: mpsc::Sender<MeshCommand>,
     shared: Arc<SharedState>,
 }
 
 impl MeshHandle {
-    /// Sends a command. It is dropped if the queue is full, because the agent repeats its commands in each round.
-    pub fn send_command(&self, command: MeshCommand) {
-        if self.commands.as_ref().is_some_and(|commands| commands.try_send(command).is_ok()) {
-            let _ = self.shared.wake.write(1);
-        }
+    /// Sends a command. Returns false if the queue is full.
+    pub fn send_command(&self, command: MeshCommand) -> bool {
+        self.commands.try_send(command).is_ok()
     }
 
     /// Sets the addresses at which the mesh looks for members.
     pub fn set_seeds(&self, seeds: Vec<SocketAddr>) {
         *self.shared.seeds() = seeds;
-        let _ = self.shared.wake.write(1);
+        self.shared.seeds_changed.notify_one();
     }
 
     /// Returns a reader of the status for other threads.
@@ -178,37 +175,31 @@ impl MeshHandle {
     }
 }
 
-impl Drop for MeshHandle {
-    fn drop(&mut self) {
-        self.commands = None;
-        let _ = self.shared.wake.write(1);
-    }
-}
-
 /// Runs the mesh in its own thread until the handle is dropped.
 ///
 /// # Errors
-/// The thread, or the eventfd that wakes it, can't be created.
+/// The thread can't be started.
 pub fn start_mesh(config: DriverConfig) -> Result<MeshHandle, String> {
-    let failed = |error: std::io::Error| format!("start a thread for the mesh: {error}");
-    let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
-    let wake = wake.map_err(|error| failed(error.into()))?;
     let status = Mutex::new(MeshStatus { last_heard: clock::monotonic(), ..MeshStatus::default() });
-    let shared = Arc::new(SharedState { status, seeds: Mutex::default(), wake });
-    let (commands, received_commands) = sync_channel(MAX_QUEUED_COMMANDS);
-    let thread = std::thread::Builder::new().name("mesh".to_owned()).stack_size(THREAD_STACK_SIZE);
+    let shared = Arc::new(SharedState { status, ..SharedState::default() });
+    let (commands, mut received_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let thread_state = shared.clone();
-    thread.spawn(inherit_log(move || supervise_driver(&config, &received_commands, &thread_state))).map_err(failed)?;
-    Ok(MeshHandle { commands: Some(commands), shared })
+    spawn_thread("mesh", move || supervise_driver(&config, &mut received_commands, &thread_state))
+        .map_err(|error| format!("start a thread for the mesh: {error}"))?;
+    Ok(MeshHandle { commands, shared })
 }
 
 /// Runs the driver, and restarts it after errors and panics.
-fn supervise_driver(config: &DriverConfig, commands: &Receiver<MeshCommand>, shared: &Arc<SharedState>) {
-    let run_driver = || match MeshDriver::start(config, shared.clone())?.run(commands)? {
-        DriverExit::HandleDropped => Ok(ControlFlow::Break(())),
-        DriverExit::NewerKeyOnDisk => {
-            info!("mesh: restarting with the newer mesh key from enrolment");
-            Ok(ControlFlow::Continue(()))
+fn supervise_driver(config: &DriverConfig, commands: &mut mpsc::Receiver<MeshCommand>, shared: &Arc<SharedState>) {
+    let run_driver = || {
+        // Dropping the runtime closes all streams of this run.
+        let runtime = build_runtime().map_err(|error| format!("watch the mesh's sockets: {error}"))?;
+        match runtime.block_on(async { MeshDriver::start(config, shared.clone()).await?.run(commands).await })? {
+            DriverExit::HandleDropped => Ok(ControlFlow::Break(())),
+            DriverExit::NewerKeyOnDisk => {
+                info!("mesh: restarting with the newer mesh key from enrolment");
+                Ok(ControlFlow::Continue(()))
+            }
         }
     };
     supervise::run_with_restarts(run_driver, |reason| {

@@ -22,9 +22,17 @@ use crate::host::mesh::{MeshCommand, MeshHandle};
 pub struct RecordPublisher {
     /// The key rotation that this control plane has claimed.
     own_claim: Option<OwnClaim>,
+    /// The mesh's count of record changes at the last round, unless that round left work for the next.
+    settled_at: Option<u64>,
 }
 
 impl RecordPublisher {
+    /// Returns whether another round is needed although the cluster's objects are unchanged: the last one left work,
+    /// or the mesh's records have changed since. An old record that somebody replayed must be replaced, for example.
+    pub fn needs_round(&self, handle: &MeshHandle) -> bool {
+        self.settled_at != Some(handle.status().record_changes)
+    }
+
     /// Publishes the API servers, the removed nodes, and the admins of the cluster and of this control plane's
     /// settings.
     ///
@@ -37,25 +45,30 @@ impl RecordPublisher {
         settings_keys: &[String],
         objects: &dyn ConfigMapApi,
     ) -> Result<(), String> {
+        let record_changes = handle.status().record_changes;
+        self.settled_at = None;
         let (removed, admins) = (list_removed_nodes(objects)?, Some(collect_admin_keys(settings_keys, objects)?));
-        handle.send_command(MeshCommand::Publish(ClusterFacts {
+        let is_sent = handle.send_command(MeshCommand::Publish(ClusterFacts {
             endpoints: servers.cloned(),
             removed_nodes: removed.clone(),
             admins,
         }));
-        self.rotate_key_after_removals(handle, &removed, objects)
+        let is_key_current = self.rotate_key_after_removals(handle, &removed, objects)?;
+        self.settled_at = (is_sent && is_key_current).then_some(record_changes);
+        Ok(())
     }
 
     /// Ensures that each removal of nodes leads to a new mesh key, and that only one control plane creates it.
+    /// Returns whether nothing was left to do.
     fn rotate_key_after_removals(
         &mut self,
         handle: &MeshHandle,
         removed: &BTreeSet<NodeId>,
         objects: &dyn ConfigMapApi,
-    ) -> Result<(), String> {
+    ) -> Result<bool, String> {
         let key_epoch = handle.status().key_epoch;
         if key_epoch == 0 {
-            return Ok(());
+            return Ok(false);
         }
         let rotation = match objects.send_request(&ApiRequest::Get(key_rotation::CONFIG_MAP_NAME.to_owned()))? {
             ApiResponse::Object(Some(object)) => KeyRotation::from_config_map(&object)?,
@@ -68,7 +81,8 @@ impl RecordPublisher {
         };
         match key_rotation::plan_rotation(&rotation, removed, key_epoch, self.own_claim.as_ref(), clock::unix_seconds())
         {
-            RotationStep::Nothing | RotationStep::Wait => {}
+            RotationStep::Nothing => return Ok(true),
+            RotationStep::Wait => {}
             RotationStep::Complete(completed) => {
                 if save(&completed)? {
                     self.own_claim = None;
@@ -82,7 +96,7 @@ impl RecordPublisher {
                 }
             }
         }
-        Ok(())
+        Ok(false)
     }
 }
 

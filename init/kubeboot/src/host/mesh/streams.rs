@@ -1,241 +1,246 @@
-//! The mesh's TLS streams of this node, by their epoll(7) tokens, and the limits on how many there may be.
+//! The mesh's streams on this node, each a task, and the limits on how many there may be.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
 
-use nix::sys::epoll::{Epoll, EpollEvent};
 use protocol::enrolment::connection_limiter::{
     AcceptOutcome, ConnectionId, ConnectionLimiter, ConnectionLimits, ConnectionStage,
 };
 use protocol::mesh::{NodeId, StreamId, derive_stream_address};
-use rustls::{ClientConnection, ServerConnection};
-use tracing::debug;
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
+use tracing::{debug, warn};
+use zeroize::Zeroizing;
 
-use crate::host::balancer::sockets::{Keepalive, start_connecting_from};
-use crate::host::mesh::stream::{MeshStream, StreamInfo, StreamProgress, StreamStage};
-use crate::host::mesh::tls::{self, MeshTlsConfig};
-use crate::host::wait;
+use crate::host::clock;
+use crate::host::framing::ChannelError;
+use crate::host::mesh::stream::{HandshakeResult, StreamEvent, StreamTask, accept_peer, connect_to_peer};
+use crate::host::mesh::tls::MeshTlsConfig;
 
-/// The lowest epoll token of a stream. The driver uses the lower ones.
-pub const FIRST_TOKEN: u64 = 16;
 /// Limits on streams that other nodes open: how many at once, and how fast. The mesh itself accepts twelve.
 const CONNECTION_LIMITS: ConnectionLimits =
     ConnectionLimits { max_connections: 24, max_per_source: 12, burst: 64, per_second: 32 };
-/// Maximum number of connections accepted per event.
-const MAX_ACCEPTS_PER_EVENT: usize = 16;
-/// Timeout for the TCP and TLS handshakes together.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for sending queued data when a stream is closed.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after `accept` fails.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// TCP keepalive settings. The mesh itself waits at most 15 s on a stream.
-const KEEPALIVE: Keepalive = Keepalive { interval_seconds: 5, timeout_milliseconds: 15_000 };
-
-/// An event on a stream.
-pub enum StreamEvent {
-    /// A stream that this node opened is ready.
-    Opened(StreamId),
-    /// Another node opened a stream.
-    Accepted(StreamId, NodeId),
-    /// A message arrived.
-    Message(StreamId, zeroize::Zeroizing<Vec<u8>>),
-    /// The stream was closed.
-    Closed(StreamId),
-}
+/// Maximum number of messages that wait to be sent on a stream. Each side sends a message only after the other's.
+const MAX_QUEUED_MESSAGES: usize = 2;
+/// Maximum number of events that wait for the mesh. Streams stop reading while the queue is full.
+const MAX_QUEUED_EVENTS: usize = 16;
 
 struct StreamEntry {
-    stream: MeshStream,
+    task: AbortHandle,
+    /// None once the mesh has closed the stream.
+    sender: Option<StreamSender>,
     /// The limiter's id, for a stream that another node opened.
     connection_id: Option<ConnectionId>,
+}
+
+/// The mesh's end of a stream. Dropping it closes the stream.
+struct StreamSender {
+    messages: mpsc::Sender<Zeroizing<Vec<u8>>>,
+    _closed: oneshot::Sender<()>,
 }
 
 /// The open streams of this node's mesh.
 pub struct MeshStreams {
     tls: MeshTlsConfig,
     local_address: IpAddr,
-    entries: BTreeMap<u64, StreamEntry>,
-    next_token: u64,
+    entries: BTreeMap<StreamId, StreamEntry>,
+    tasks: JoinSet<Result<(), ChannelError>>,
+    event_sender: mpsc::Sender<(StreamId, StreamEvent)>,
+    events: mpsc::Receiver<(StreamId, StreamEvent)>,
     limiter: ConnectionLimiter,
 }
 
 impl MeshStreams {
     /// Starts without streams. `local_address` is the source address of outgoing ones.
     pub fn new(tls: MeshTlsConfig, local_address: IpAddr) -> Self {
+        let (event_sender, events) = mpsc::channel(MAX_QUEUED_EVENTS);
+        let limiter = ConnectionLimiter::new(CONNECTION_LIMITS);
         MeshStreams {
             tls,
             local_address,
             entries: BTreeMap::new(),
-            next_token: FIRST_TOKEN,
-            limiter: ConnectionLimiter::new(CONNECTION_LIMITS),
+            tasks: JoinSet::new(),
+            event_sender,
+            events,
+            limiter,
         }
-    }
-
-    /// Returns the earliest deadline by which a stream must finish its handshake or close.
-    pub fn next_deadline(&self) -> Option<Duration> {
-        let has_deadline = |entry: &&StreamEntry| entry.stream.stage != StreamStage::Open;
-        self.entries.values().filter(has_deadline).map(|entry| entry.stream.deadline).min()
     }
 
     /// Opens a stream to the node that receives packets at `packet_address`.
-    ///
-    /// # Errors
-    /// The connection attempt can't be started.
-    pub fn open(
-        &mut self,
-        epoll: &Epoll,
-        now: Duration,
-        (id, peer): (StreamId, NodeId),
-        packet_address: SocketAddr,
-    ) -> io::Result<()> {
-        let socket = start_connecting_from(Some(self.local_address), derive_stream_address(packet_address), KEEPALIVE)?;
-        let client =
-            ClientConnection::new(self.tls.client.clone(), tls::build_server_name()).map_err(io::Error::other)?;
-        let info = StreamInfo { expected_peer: Some(peer), id };
+    pub fn open(&mut self, id: StreamId, peer: NodeId, packet_address: SocketAddr) {
         debug!(stream = id.0, "mesh: opening a stream to {packet_address}");
-        let stream = MeshStream::new(socket, client.into(), StreamStage::Connecting, info, now + HANDSHAKE_TIMEOUT);
-        self.insert(epoll, stream, None)
+        let address = derive_stream_address(packet_address);
+        self.spawn_task(id, None, connect_to_peer(self.tls.client.clone(), self.local_address, address, peer));
     }
 
-    /// Accepts waiting connections, as far as the limits allow.
-    pub fn accept(&mut self, epoll: &Epoll, now: Duration, listener: &TcpListener) -> Vec<StreamEvent> {
-        let mut events = Vec::new();
-        for _ in 0..MAX_ACCEPTS_PER_EVENT {
-            let (socket, from) = match listener.accept() {
-                Ok(accepted) => accepted,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(_) => {
-                    // For example, no file descriptor is left. epoll would report the same connection again at once.
-                    wait::sleep(ACCEPT_ERROR_PAUSE);
-                    break;
-                }
-            };
-            let AcceptOutcome::Accepted { id, evicted } = self.limiter.accept(now, from.ip()) else {
-                continue;
-            };
-            if let Some(evicted) = evicted {
-                let token = self
-                    .entries
-                    .iter()
-                    .find(|(_, entry)| entry.connection_id == Some(evicted))
-                    .map(|(token, _)| *token);
-                events.extend(token.and_then(|token| self.remove(epoll, token)).map(StreamEvent::Closed));
-                self.limiter.remove(evicted);
-            }
-            if self.add_accepted(epoll, now, socket, id).is_err() {
-                self.limiter.remove(id);
-            }
+    /// Serves a connection of another node, or closes it if the limits don't allow it.
+    pub fn accept(&mut self, socket: TcpStream, from: IpAddr) {
+        let AcceptOutcome::Accepted { id, evicted } = self.limiter.accept(clock::monotonic(), from) else { return };
+        if let Some(entry) = evicted.and_then(|evicted| self.entries.get(&StreamId(evicted))) {
+            entry.task.abort();
         }
-        events
+        self.spawn_task(StreamId(id), Some(id), accept_peer(self.tls.server.clone(), socket));
     }
 
-    fn add_accepted(
+    fn spawn_task(
         &mut self,
-        epoll: &Epoll,
-        now: Duration,
-        socket: TcpStream,
-        connection_id: ConnectionId,
-    ) -> io::Result<()> {
-        socket.set_nonblocking(true)?;
-        socket.set_nodelay(true)?;
-        let server = ServerConnection::new(self.tls.server.clone()).map_err(io::Error::other)?;
-        let info = StreamInfo { expected_peer: None, id: StreamId(self.next_token) };
-        let stream = MeshStream::new(socket, server.into(), StreamStage::Handshaking, info, now + HANDSHAKE_TIMEOUT);
-        self.insert(epoll, stream, Some(connection_id))
+        id: StreamId,
+        connection_id: Option<ConnectionId>,
+        handshake: impl Future<Output = HandshakeResult> + Send + 'static,
+    ) {
+        let ((messages, outgoing), (close, closed)) = (mpsc::channel(MAX_QUEUED_MESSAGES), oneshot::channel());
+        let task =
+            self.tasks.spawn(StreamTask { id, events: self.event_sender.clone(), outgoing }.run(handshake, closed));
+        self.entries
+            .insert(id, StreamEntry { task, sender: Some(StreamSender { messages, _closed: close }), connection_id });
     }
 
-    fn insert(&mut self, epoll: &Epoll, mut stream: MeshStream, connection_id: Option<ConnectionId>) -> io::Result<()> {
-        let token = self.next_token;
-        stream.watched_events = stream.interest();
-        epoll.add(&stream.socket, EpollEvent::new(stream.watched_events, token))?;
-        self.next_token += 1;
-        self.entries.insert(token, StreamEntry { stream, connection_id });
-        Ok(())
-    }
-
-    /// Handles a stream whose socket became readable or writable.
-    pub fn handle_ready(&mut self, epoll: &Epoll, token: u64) -> Vec<StreamEvent> {
-        let Some(entry) = self.entries.get_mut(&token) else { return Vec::new() };
-        let info = entry.stream.info;
-        let StreamProgress { verified_peer, messages, end_reason } = entry.stream.handle_ready();
-        let mut events = Vec::new();
-        if let Some(peer) = verified_peer {
-            if let Some(connection_id) = entry.connection_id {
-                self.limiter.advance_stage(connection_id, ConnectionStage::TlsEstablished);
+    /// Waits for an event on a stream that the mesh has not closed. Nothing is lost if the caller drops the future.
+    pub async fn next_event(&mut self) -> (StreamId, StreamEvent) {
+        loop {
+            tokio::select! {
+                // The last message of a stream comes before its end.
+                biased;
+                Some((id, event)) = self.events.recv() => {
+                    if self.entries.get(&id).is_some_and(|entry| entry.sender.is_some()) {
+                        return (id, event);
+                    }
+                }
+                Some(ended) = self.tasks.join_next_with_id() => {
+                    if let Some(id) = self.remove_ended(ended) {
+                        return (id, StreamEvent::Closed);
+                    }
+                }
             }
-            events.push(match info.expected_peer {
-                Some(_) => StreamEvent::Opened(info.id),
-                None => StreamEvent::Accepted(info.id, peer),
-            });
-        }
-        events.extend(messages.into_iter().map(|message| StreamEvent::Message(info.id, message)));
-        if let Some(reason) = &end_reason {
-            debug!(stream = info.id.0, "mesh: a stream has ended: {reason}");
-        }
-        if end_reason.is_some() || self.update_interest(epoll, token).is_err() {
-            events.extend(self.remove(epoll, token).map(StreamEvent::Closed));
-        }
-        events
-    }
-
-    /// Marks the peer as a member of the mesh. The limiter never evicts a member's stream for a new connection.
-    pub fn mark_as_member(&mut self, id: StreamId) {
-        let connection_id = self.find_token(id).and_then(|token| self.entries.get(&token)?.connection_id);
-        if let Some(connection_id) = connection_id {
-            self.limiter.advance_stage(connection_id, ConnectionStage::Authenticated);
         }
     }
 
-    /// Sends a message. Returns [`StreamEvent::Closed`] if that fails.
-    pub fn send(&mut self, epoll: &Epoll, id: StreamId, message: &[u8]) -> Option<StreamEvent> {
-        let token = self.find_token(id)?;
-        let sent = self.entries.get_mut(&token)?.stream.send(message);
-        match sent.and_then(|()| self.update_interest(epoll, token)) {
-            Ok(()) => None,
-            Err(_) => self.remove(epoll, token).map(StreamEvent::Closed),
+    /// Removes the stream of a task that has ended. Returns its id, unless the mesh has already closed it.
+    fn remove_ended(
+        &mut self,
+        ended: Result<(tokio::task::Id, Result<(), ChannelError>), JoinError>,
+    ) -> Option<StreamId> {
+        let task = ended.as_ref().map_or_else(JoinError::id, |(task, _)| *task);
+        let (id, entry) = self.entries.extract_if(.., |_, entry| entry.task.id() == task).next()?;
+        match ended {
+            Ok((_, Err(error))) => debug!(stream = id.0, "mesh: a stream has ended: {error}"),
+            Err(error) if error.is_panic() => warn!("mesh: a stream failed, which is a bug in kubeboot"),
+            _ => {}
         }
-    }
-
-    /// Closes a stream that the mesh no longer needs, after its queued data is sent.
-    pub fn close(&mut self, epoll: &Epoll, now: Duration, id: StreamId) {
-        let Some(token) = self.find_token(id) else { return };
-        let Some(entry) = self.entries.get_mut(&token) else { return };
-        if entry.stream.close(now + CLOSE_TIMEOUT) || self.update_interest(epoll, token).is_err() {
-            self.remove(epoll, token);
-        }
-    }
-
-    /// Closes the streams whose deadline has passed.
-    pub fn close_expired(&mut self, epoll: &Epoll, now: Duration) -> Vec<StreamEvent> {
-        let is_expired = |entry: &StreamEntry| entry.stream.stage != StreamStage::Open && entry.stream.deadline <= now;
-        let expired: Vec<u64> =
-            self.entries.iter().filter(|(_, entry)| is_expired(entry)).map(|(token, _)| *token).collect();
-        expired.into_iter().filter_map(|token| self.remove(epoll, token)).map(StreamEvent::Closed).collect()
-    }
-
-    fn find_token(&self, id: StreamId) -> Option<u64> {
-        self.entries.iter().find(|(_, entry)| entry.stream.info.id == id).map(|(token, _)| *token)
-    }
-
-    fn update_interest(&mut self, epoll: &Epoll, token: u64) -> io::Result<()> {
-        let Some(StreamEntry { stream, .. }) = self.entries.get_mut(&token) else { return Ok(()) };
-        let events = stream.interest();
-        if events != stream.watched_events {
-            epoll.modify(&stream.socket, &mut EpollEvent::new(events, token))?;
-            stream.watched_events = events;
-        }
-        Ok(())
-    }
-
-    /// Removes a stream. Returns its id, unless the mesh has already closed it.
-    fn remove(&mut self, epoll: &Epoll, token: u64) -> Option<StreamId> {
-        let StreamEntry { stream, connection_id } = self.entries.remove(&token)?;
-        let _ = epoll.delete(&stream.socket);
-        if let Some(connection_id) = connection_id {
+        if let Some(connection_id) = entry.connection_id {
             self.limiter.remove(connection_id);
         }
-        (stream.stage != StreamStage::Closing).then_some(stream.info.id)
+        entry.sender.map(|_| id)
+    }
+
+    /// Records that the peer has proven its node key. The limiter never evicts a member's stream for a new connection.
+    pub fn mark_as_verified(&mut self, id: StreamId, is_member: bool) {
+        let stage = if is_member { ConnectionStage::Authenticated } else { ConnectionStage::TlsEstablished };
+        if let Some(connection_id) = self.entries.get(&id).and_then(|entry| entry.connection_id) {
+            self.limiter.advance_stage(connection_id, stage);
+        }
+    }
+
+    /// Queues a message. If the queue is full, the peer does not read, and the stream ends.
+    pub fn send(&mut self, id: StreamId, message: Zeroizing<Vec<u8>>) {
+        if let Some(StreamEntry { task, sender: Some(sender), .. }) = self.entries.get(&id)
+            && sender.messages.try_send(message).is_err()
+        {
+            task.abort();
+        }
+    }
+
+    /// Closes a stream that the mesh no longer needs, after its queued messages are sent.
+    pub fn close(&mut self, id: StreamId) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.sender = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use model::certificates::Sign as _;
+    use protocol::mesh::sync::MAX_MESSAGE;
+    use tokio::net::TcpListener;
+
+    use crate::host::mesh::streams::*;
+    use crate::host::node::keys::{self, Ed25519Key};
+
+    const OPENED: StreamId = StreamId(u64::MAX);
+
+    fn create_node() -> (MeshStreams, NodeId) {
+        let pem = keys::generate_ed25519_key().unwrap();
+        let tls = MeshTlsConfig::new(&keys::decode_pem_key(pem.as_bytes()).unwrap()).unwrap();
+        let id = NodeId::from_key(&Ed25519Key::load(pem.as_bytes()).unwrap().public_key());
+        (MeshStreams::new(tls, Ipv4Addr::LOCALHOST.into()), id)
+    }
+
+    async fn connect_pair(opener: &mut MeshStreams, expected: NodeId, other: &mut MeshStreams) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        opener.open(OPENED, expected, (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port() - 1).into());
+        let (socket, from) = listener.accept().await.unwrap();
+        other.accept(socket, from.ip());
+    }
+
+    async fn await_event(streams: &mut MeshStreams) -> StreamEvent {
+        tokio::time::timeout(Duration::from_secs(20), streams.next_event()).await.expect("an event").1
+    }
+
+    async fn open_verified_pair() -> (MeshStreams, MeshStreams) {
+        let ((mut one, one_id), (mut two, two_id)) = (create_node(), create_node());
+        connect_pair(&mut one, two_id, &mut two).await;
+        assert!(matches!(await_event(&mut one).await, StreamEvent::Opened));
+        assert!(matches!(await_event(&mut two).await, StreamEvent::Accepted(peer) if peer == one_id));
+        (one, two)
+    }
+
+    #[tokio::test]
+    async fn queued_messages_arrive_whole_before_the_end() {
+        let (mut one, mut two) = open_verified_pair().await;
+        let messages = [1, MAX_MESSAGE].map(|length| Zeroizing::new(vec![7; length]));
+        messages.iter().for_each(|message| one.send(OPENED, message.clone()));
+        one.close(OPENED);
+        for sent in messages {
+            assert!(matches!(await_event(&mut two).await, StreamEvent::Message(message) if message == sent));
+        }
+        assert!(matches!(await_event(&mut two).await, StreamEvent::Closed));
+        assert!(two.entries.is_empty());
+    }
+
+    #[tokio::test]
+    async fn connection_to_another_node_is_closed() {
+        let ((mut one, _), (mut two, _), (_, third)) = (create_node(), create_node(), create_node());
+        connect_pair(&mut one, third, &mut two).await;
+        assert!(matches!(await_event(&mut one).await, StreamEvent::Closed));
+    }
+
+    #[tokio::test]
+    async fn message_of_invalid_length_ends_the_stream() {
+        for length in [0, MAX_MESSAGE + 1] {
+            let (mut one, mut two) = open_verified_pair().await;
+            one.send(OPENED, vec![7; length].into());
+            assert!(matches!(await_event(&mut two).await, StreamEvent::Closed));
+        }
+    }
+
+    #[tokio::test]
+    async fn full_queue_ends_the_stream() {
+        let (mut one, _two) = open_verified_pair().await;
+        (0..=MAX_QUEUED_MESSAGES).for_each(|_| one.send(OPENED, vec![7].into()));
+        assert!(matches!(await_event(&mut one).await, StreamEvent::Closed));
+    }
+
+    #[tokio::test]
+    async fn client_without_a_node_key_is_rejected() {
+        let ((mut one, _), (mut two, two_id)) = (create_node(), create_node());
+        // The enrolment client has no key of its own and accepts certificates.
+        one.tls.client = crate::host::enrolment::tls::build_client_config().unwrap();
+        connect_pair(&mut one, two_id, &mut two).await;
+        assert!(matches!(await_event(&mut two).await, StreamEvent::Closed));
     }
 }

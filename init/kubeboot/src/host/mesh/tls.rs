@@ -13,7 +13,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
 use rustls::{
-    ClientConfig, Connection, DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, ServerConfig,
+    ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, ServerConfig,
     SignatureScheme, version,
 };
 
@@ -75,7 +75,7 @@ pub fn build_server_name() -> ServerName<'static> {
 
 /// Returns the node at the other end, which proved its key in the finished handshake. Returns `None` if it does
 /// not speak the mesh's protocol with a node key.
-pub fn identify_peer(connection: &Connection) -> Option<NodeId> {
+pub fn identify_peer(connection: &CommonState) -> Option<NodeId> {
     let speaks_mesh = connection.alpn_protocol() == Some(ALPN_PROTOCOL);
     let [certificate] = connection.peer_certificates().filter(|_| speaks_mesh)? else { return None };
     parse_node_key(certificate).map(|key| NodeId::from_key(&key))

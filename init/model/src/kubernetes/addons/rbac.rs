@@ -32,7 +32,7 @@ pub fn build_objects() -> Vec<Value> {
             "rules": [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}],
         }),
         build_cluster_role_binding("kubeboot:flannel", "kubeboot:flannel", &build_group_subject("system:nodes")),
-        // A worker's balancer reads the list of API servers. The list is no secret: every pod gets the address of
+        // A worker's agent watches the list of API servers. The list is no secret: every pod gets the address of
         // their Service.
         json!({
             "apiVersion": format!("{API_GROUP}/v1"),
@@ -42,7 +42,7 @@ pub fn build_objects() -> Vec<Value> {
                 "apiGroups": ["discovery.k8s.io"],
                 "resources": ["endpointslices"],
                 "resourceNames": ["kubernetes"],
-                "verbs": ["get"],
+                "verbs": ["get", "list", "watch"],
             }],
         }),
         json!({

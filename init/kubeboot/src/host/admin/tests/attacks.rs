@@ -145,7 +145,7 @@ fn client_without_admin_key_cannot_read_or_change_anything() {
     client.send(&message).unwrap();
     assert_eq!(receive_rejection(&mut client), Rejection::NotAccepted);
     let _ = client.send(&request);
-    assert_eq!(client.receive(frame::max_length::ANSWER).map(drop), Err(ChannelError::Closed));
+    assert!(matches!(client.receive(frame::max_length::ANSWER), Err(ChannelError::Closed)));
     assert!(cluster.wait_for_log("its ssh key does not administer the cluster").contains("SHA256:"));
 }
 
@@ -168,7 +168,7 @@ fn oversized_and_malformed_requests_are_rejected() {
     let mut channel = connect_as_admin(&cluster, &cluster.address, ADA);
     channel.send(&vec![1; frame::max_length::REQUEST + 1]).unwrap();
     assert!(receive_error(&mut channel).why[0].contains("at most 16386"));
-    assert_eq!(channel.receive(frame::max_length::ANSWER).map(drop), Err(ChannelError::Closed));
+    assert!(matches!(channel.receive(frame::max_length::ANSWER), Err(ChannelError::Closed)));
 
     for bytes in [
         &[][..],

@@ -11,6 +11,7 @@ use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, U
 
 use crate::host::admin::tests::*;
 use crate::host::enrolment::control_plane::EnrolmentServer;
+use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::join_machine;
 use crate::host::kubernetes::api::ApiClient;
 use crate::host::node::keys;
@@ -102,7 +103,13 @@ fn admins_manage_two_control_planes_with_a_real_api_server() {
     second_node.settings.admin.clear();
     let planes = [(&root, &this_node), (&second, &second_node)].map(|(root, this_node)| {
         Arc::new(fixture::open_enrolment(
-            EnrolmentServer::new(root, this_node, fixture::create_admin_client(root), None).unwrap(),
+            EnrolmentServer::new(
+                root,
+                this_node,
+                Arc::new(RenewableApiClient::new(fixture::create_admin_client(root))),
+                None,
+            )
+            .unwrap(),
         ))
     });
     planes.iter().for_each(|plane| plane.prepare_objects().and_then(|()| plane.record_admins()).unwrap());

@@ -8,6 +8,7 @@ use protocol::enrolment::message::Rejection;
 
 use crate::host::admin::tests::*;
 use crate::host::enrolment::control_plane::EnrolmentServer;
+use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::join_machine;
 
 /// Restarts the agent while the API does not answer.
@@ -78,8 +79,15 @@ fn no_machine_is_admitted_before_the_api_server_answers() {
     let folder = tempfile::tempdir().unwrap();
     let root = SystemRoot::at(folder.path());
     let this_node = fixture::create_founder(&root);
-    let enrolment =
-        Arc::new(EnrolmentServer::new(&root, &this_node, fixture::create_admin_client(&root), None).unwrap());
+    let enrolment = Arc::new(
+        EnrolmentServer::new(
+            &root,
+            &this_node,
+            Arc::new(RenewableApiClient::new(fixture::create_admin_client(&root))),
+            None,
+        )
+        .unwrap(),
+    );
     assert!(!enrolment.is_open());
     let address = fixture::serve_on_loopback(&enrolment);
     let token = || Seed::new(fixture::SEED).join_token(NodeRole::Worker);

@@ -8,6 +8,7 @@ use rustls::ClientConfig;
 
 use crate::host::balancer::health_check::{HealthCheck, build_tls_config};
 use crate::host::balancer::tests::*;
+use crate::host::tcp;
 
 sockopt_impl!(
     /// Filters the packets that a socket receives.
@@ -69,7 +70,7 @@ impl EstablishedCheck {
         let mut drop_all = [libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: 0 }];
         let program = libc::sock_fprog { len: 1, filter: drop_all.as_mut_ptr() };
         nix::sys::socket::setsockopt(&self.server, AttachFilter, &program).unwrap();
-        wait_for_silence(self.socket(), sockets::UNANSWERED_PROBE_SILENCE, true);
+        wait_for_silence(self.socket(), tcp::UNANSWERED_PROBE_SILENCE, true);
     }
 
     /// Runs a check on the kept connection.
@@ -96,7 +97,7 @@ fn wait_for_silence(socket: &impl AsFd, threshold: Duration, wanted: bool) {
         4 * CONDITION_TIMEOUT,
         TEST_CONFIG.file_check_interval,
         || {
-            let silence = sockets::measure_silence(socket);
+            let silence = tcp::measure_silence(socket);
             if (silence >= threshold) == wanted { Ok(()) } else { Err(format!("{silence:?}")) }
         },
     );
@@ -127,7 +128,7 @@ fn check_reuses_its_connection_when_the_server_is_back() {
         // The check begins first, and goes on when the silence has ended.
         let packets_arrive = async {
             nix::sys::socket::setsockopt(&server, DetachFilter, &true).unwrap();
-            wait_for_silence(&socket, sockets::UNANSWERED_PROBE_SILENCE, false);
+            wait_for_silence(&socket, tcp::UNANSWERED_PROBE_SILENCE, false);
         };
         tokio::join!(biased; check.run(Some(Arc::clone(tls_config)), timeouts), packets_arrive).0
     });
@@ -151,13 +152,13 @@ fn set_long_user_timeout(socket: &impl AsFd) {
 }
 
 /// The kernel probes idle connections, and an answer to a probe ends the silence.
-#[test]
-fn answered_keepalive_probes_end_the_silence() {
+#[tokio::test]
+async fn answered_keepalive_probes_end_the_silence() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let socket = sockets::start_connecting(listener.local_addr().unwrap(), sockets::CHECK_KEEPALIVE).unwrap();
+    let socket = tcp::open_connection(None, listener.local_addr().unwrap(), tcp::CHECK_KEEPALIVE).await.unwrap();
     let _other = listener.accept().unwrap();
     // The silence grows and ends several times, because the kernel probes again after each second.
     for wanted in [false, true, false, true, false] {
-        wait_for_silence(&socket, sockets::UNANSWERED_PROBE_SILENCE / 2, wanted);
+        wait_for_silence(&socket, tcp::UNANSWERED_PROBE_SILENCE / 2, wanted);
     }
 }

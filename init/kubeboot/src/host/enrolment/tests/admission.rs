@@ -65,9 +65,9 @@ fn expired_token_stays_invalid_when_clock_is_set_back() {
     // At this time the agent's clock says that the token has expired, and the server's clock, which was set back,
     // does not.
     let expires = store.list_tokens(&mut Vec::new()).unwrap()[0].record.expires_at;
-    assert_eq!(store.delete_expired_tokens(expires - 1), Ok(true));
+    assert_eq!(store.delete_expired_tokens(expires - 1), Ok(Some(expires)));
     assert!(server.join("w-1", 11).is_ok());
-    assert_eq!(store.delete_expired_tokens(expires), Ok(true));
+    assert_eq!(store.delete_expired_tokens(expires), Ok(None));
     assert!(matches!(server.join("w-2", 12), Err(HandshakeError::Rejected { rejection: Rejection::NotAccepted, .. })));
     assert!(server.wait_for_log("w-2").contains("its token is unknown"));
 }

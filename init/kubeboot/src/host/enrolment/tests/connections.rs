@@ -57,7 +57,7 @@ fn message_that_is_too_long_is_rejected_unread() {
     // The channel writes the length prefix, which announces one byte more than a hello may have.
     channel.send(&[0; max_length::HELLO + 1]).unwrap();
     assert!(channel.receive(max_length::REJECTION).is_ok_and(|rejection| rejection[..] == [1, 7, 3]));
-    assert_eq!(channel.receive(max_length::REJECTION).map(drop), Err(ChannelError::Closed));
+    assert!(matches!(channel.receive(max_length::REJECTION), Err(ChannelError::Closed)));
     assert!(server.wait_for_log("its message is 54 long, expected at most 53").contains("rejected unknown client"));
 }
 

@@ -180,7 +180,15 @@ fn two_servers_share_tokens_and_nodes_through_the_api() {
     let api = create_admin_client(&root);
     wait_for_api(&api, folder.path());
     let enrolments = [0, 1].map(|_| {
-        Arc::new(open_enrolment(EnrolmentServer::new(&root, &this_node, create_admin_client(&root), None).unwrap()))
+        Arc::new(open_enrolment(
+            EnrolmentServer::new(
+                &root,
+                &this_node,
+                Arc::new(RenewableApiClient::new(create_admin_client(&root))),
+                None,
+            )
+            .unwrap(),
+        ))
     });
     let store = EnrolmentStore::new(Arc::new(RenewableApiClient::new(api)));
     check_bootstrap_objects_are_created_once(&root, &enrolments, &store);

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use rustls::pki_types::PrivateKeyDer;
@@ -44,9 +45,7 @@ pub(crate) fn start_server(
     let url = format!("https://{}", listener.local_addr().unwrap());
     let (certificate, key) = issue_certificate(authority);
     let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(
-        parse_certificates(authority.pem.as_bytes(), "ca").unwrap().iter().map(|ca| ca.der().to_vec().into()),
-    );
+    roots.add_parsable_certificates(parse_certificates(authority.pem.as_bytes(), "ca").unwrap());
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier =
         rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().unwrap();

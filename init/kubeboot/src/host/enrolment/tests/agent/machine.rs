@@ -31,7 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) struct ControlPlaneMachine {
     pub(super) this_node: ThisNode,
     /// The administrator's client, which connects through the network.
-    api: Arc<ApiClient>,
+    pub(super) api: Arc<ApiClient>,
     agent: Mutex<TestProcess>,
     agent_log: Arc<Mutex<Vec<String>>>,
     _control_plane: [TestProcess; 2],

@@ -7,6 +7,7 @@ mod idle_clients;
 mod machine;
 mod network;
 mod timing;
+mod watches;
 
 use std::path::Path;
 
@@ -34,6 +35,7 @@ fn agent_withstands_attacks_over_the_network() {
         timing::report_rejection_times(&machine.identity_key(), &mut sources);
         check_attacks_changed_nothing(&machine);
         join_200_machines_at_once(&machine, &mut sources);
+        watches::check_agent_reacts_to_changes(&machine);
     });
 }
 

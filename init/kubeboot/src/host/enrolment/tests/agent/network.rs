@@ -9,6 +9,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, conn
 use nix::sys::time::TimeVal;
 use protocol::enrolment::PORT;
 
+use crate::host::enrolment::channel::AsyncChannel;
 use crate::host::enrolment::tests::agent::*;
 use crate::host::process;
 
@@ -73,10 +74,10 @@ pub(super) fn connect_from(from: Ipv4Addr) -> std::io::Result<TcpStream> {
 
 /// Connects to the agent from this address, and completes the TLS handshake.
 pub(super) fn open_channel(from: Ipv4Addr) -> Result<Channel, ChannelError> {
-    let start = Instant::now();
     let socket = connect_from(from)?;
-    let tls = ClientConnection::new(tls::build_client_config().unwrap(), tls::build_placeholder_name())?;
-    Channel::complete_handshake(socket, tls.into(), start, ChannelTimeouts::default())
+    socket.set_nonblocking(true)?;
+    let socket = async { tokio::net::TcpStream::from_std(socket) };
+    Channel::open(AsyncChannel::connect(socket, tls::build_client_config().unwrap(), ChannelTimeouts::default()))
 }
 
 /// Raises the limit of open files, because one process holds the connections of all clients.

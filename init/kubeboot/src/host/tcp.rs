@@ -1,26 +1,23 @@
-//! Non-blocking sockets, and how the kernel notices that the other machine is gone.
+//! Outgoing TCP connections of the balancer and the mesh, and how the kernel notices that the other machine is gone.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::os::fd::{AsFd, AsRawFd};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
-use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, connect, getsockopt, setsockopt, socket,
-    sockopt,
-};
+use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use nix::{getsockopt_impl, libc, sockopt_impl};
+use tokio::net::{TcpSocket, TcpStream};
 
 /// TCP keepalive settings of a connection to a server.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::host) struct Keepalive {
+pub(super) struct Keepalive {
     /// The kernel sends the first probe after this many seconds of silence (`TCP_KEEPIDLE`), and further probes at the
     /// same interval (`TCP_KEEPINTVL`).
-    pub(in crate::host) interval_seconds: u32,
+    pub(super) interval_seconds: u32,
     /// The kernel closes the connection if data or probes are not acknowledged for this many milliseconds
     /// (`TCP_USER_TIMEOUT`).
-    pub(in crate::host) timeout_milliseconds: u32,
+    pub(super) timeout_milliseconds: u32,
 }
 
 /// For health checks. After two unanswered probes, within three seconds, the kernel reports that the machine is gone,
@@ -55,46 +52,23 @@ pub(super) fn measure_silence(socket: &impl AsFd) -> Duration {
         .map_or(Duration::ZERO, |info| Duration::from_millis(info[LAST_DATA_FIELD].min(info[LAST_ACK_FIELD]).into()))
 }
 
-/// Connects to a server.
+/// Connects to a server. `source` is the address of this machine to connect from; by default the kernel chooses it.
 ///
 /// # Errors
 /// The server does not accept the connection, or the attempt can't start.
-pub(super) async fn open_connection(address: SocketAddr, keepalive: Keepalive) -> io::Result<tokio::net::TcpStream> {
-    let socket = tokio::net::TcpStream::from_std(start_connecting(address, keepalive)?)?;
-    socket.writable().await?;
-    socket.take_error()?.map_or(Ok(socket), Err)
-}
-
-/// Starts to connect. When the attempt has ended, the socket is writable, and `take_error` returns the result.
-///
-/// # Errors
-/// The attempt can't start, for example because there is no route or no free socket.
-pub(super) fn start_connecting(address: SocketAddr, keepalive: Keepalive) -> io::Result<TcpStream> {
-    start_connecting_from(None, address, keepalive)
-}
-
-/// Like [`start_connecting`], but from a given address of this machine.
-///
-/// # Errors
-/// As [`start_connecting`], or the machine does not have that address.
-pub(in crate::host) fn start_connecting_from(
+pub(super) async fn open_connection(
     source: Option<IpAddr>,
     address: SocketAddr,
     keepalive: Keepalive,
 ) -> io::Result<TcpStream> {
-    let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-    let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
-    let socket = socket(family, SockType::Stream, flags, SockProtocol::Tcp)?;
-    setsockopt(&socket, sockopt::TcpNoDelay, &true)?;
-    setsockopt(&socket, sockopt::KeepAlive, &true)?;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_nodelay(true)?;
+    socket.set_keepalive(true)?;
     setsockopt(&socket, sockopt::TcpKeepIdle, &keepalive.interval_seconds)?;
     setsockopt(&socket, sockopt::TcpKeepInterval, &keepalive.interval_seconds)?;
     setsockopt(&socket, sockopt::TcpUserTimeout, &keepalive.timeout_milliseconds)?;
     if let Some(source) = source {
-        bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(source, 0)))?;
+        socket.bind(SocketAddr::new(source, 0))?;
     }
-    match connect(socket.as_raw_fd(), &SockaddrStorage::from(address)) {
-        Ok(()) | Err(Errno::EINPROGRESS) => Ok(TcpStream::from(socket)),
-        Err(error) => Err(error.into()),
-    }
+    socket.connect(address).await
 }

@@ -1,0 +1,55 @@
+//! What kubeboot's HTTP clients share: defaults, TLS, bounded responses, and errors that name their cause.
+
+use std::error::Error;
+use std::io::{self, ErrorKind, Read};
+use std::sync::Arc;
+
+use reqwest::blocking::{Client, ClientBuilder, Response};
+use rustls::client::WantsClientCert;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+
+/// Starts a TLS configuration that trusts only these certificate authorities.
+pub fn configure_tls(roots: RootCertStore) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
+        .with_root_certificates(roots)
+}
+
+/// Starts the configuration of a client that uses no proxy and follows no redirect.
+pub fn configure_client(tls: ClientConfig) -> ClientBuilder {
+    Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .user_agent(concat!("kubeboot/", env!("CARGO_PKG_VERSION")))
+}
+
+/// Reads the body of a response into `body`.
+///
+/// # Errors
+/// The connection fails, or the body is longer than `max_length` bytes.
+pub fn read_body(response: Response, max_length: u64, body: &mut Vec<u8>) -> io::Result<()> {
+    if response.take(max_length + 1).read_to_end(body).map_err(extract_cause)? as u64 > max_length {
+        return Err(io::Error::new(ErrorKind::FileTooLarge, format!("the response is longer than {max_length} bytes")));
+    }
+    Ok(())
+}
+
+/// Reduces an error of reqwest to its cause. reqwest's own message hides the cause, and names the URL, which may
+/// contain a secret.
+pub fn extract_cause(error: impl Error + 'static) -> io::Error {
+    let (mut kind, mut cause): (_, &(dyn Error + 'static)) = (ErrorKind::Other, &error);
+    loop {
+        let io_error = cause.downcast_ref::<io::Error>();
+        kind = io_error.map_or(kind, io::Error::kind);
+        if cause.downcast_ref::<reqwest::Error>().is_some_and(reqwest::Error::is_timeout) {
+            return ErrorKind::TimedOut.into();
+        }
+        // `io::Error::source` skips the error that it wraps.
+        match io_error.and_then(io::Error::get_ref).map(|inner| inner as &dyn Error).or(cause.source()) {
+            Some(source) => cause = source,
+            None => return io::Error::new(kind, cause.to_string()),
+        }
+    }
+}
