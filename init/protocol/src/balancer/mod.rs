@@ -2,18 +2,16 @@
 //! get none, and which connections to close. It only handles events, without sockets or a clock: those are in
 //! `kubeboot::host::balancer`.
 //!
-//! - A new connection goes to the best server by health, then nearness, then rank. The rank is a random order of this
-//!   process, so the workers of a cluster spread over servers that are equally near.
+//! - A new connection goes to the best server by health, then rank. The rank is a random order of this
+//!   process, so the workers of a cluster spread over the healthy servers.
 //! - A server that fails gets no new connection while a better one exists. If no server is healthy, all are tried.
 //! - The balancer closes connections only when that helps: if their server can't be reached or has not been ready for
 //!   long, and another server has answered since. So a worker that lost its own network closes none.
-//! - A server that recovers must answer twice, after a pause that grows with each failure. If no other server is
-//!   healthy, one answer is enough.
+//! - A server that recovers comes after the other healthy ones for a while, so that a flapping one gets no clients.
 //!
 //! All times are durations since the same arbitrary moment.
 
 mod health_check;
-mod latency;
 mod state_machine;
 mod view;
 
@@ -31,18 +29,12 @@ pub struct BalancerTiming {
     pub check_interval: Duration,
     /// Time between checks of a server that is not healthy.
     pub retry_interval: Duration,
-    /// How long a server that failed is at least not healthy. It doubles with each failure.
-    pub min_hold: Duration,
-    /// Upper limit of that time.
-    pub max_hold: Duration,
-    /// After being healthy for this long, a server's earlier failures no longer count.
-    pub failures_forgotten_after: Duration,
+    /// How long after its last failure a server comes after the other healthy ones.
+    pub recovery_time: Duration,
     /// The connections of a server that is not ready for this long are closed.
     pub not_ready_timeout: Duration,
     /// How long connections to a server may stay open after it was removed from the list.
     pub drain_timeout: Duration,
-    /// How long a server stays near or far at least.
-    pub min_dwell: Duration,
 }
 
 impl BalancerTiming {
@@ -50,12 +42,9 @@ impl BalancerTiming {
     pub const DEFAULT: BalancerTiming = BalancerTiming {
         check_interval: Duration::from_secs(5),
         retry_interval: Duration::from_secs(1),
-        min_hold: Duration::from_secs(1),
-        max_hold: Duration::from_secs(30),
-        failures_forgotten_after: Duration::from_secs(60),
+        recovery_time: Duration::from_secs(30),
         not_ready_timeout: Duration::from_secs(10),
         drain_timeout: Duration::from_secs(30),
-        min_dwell: Duration::from_secs(30),
     };
 }
 

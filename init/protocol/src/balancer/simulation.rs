@@ -100,7 +100,7 @@ impl Simulation {
         let noise = self.random.below(3);
         let latency = Duration::from_millis(self.base_latencies[&address] + noise);
         let (duration, result) = match self.conditions[&address] {
-            ServerCondition::Ready => (latency, HealthCheckResult::Ready { latency }),
+            ServerCondition::Ready => (latency, HealthCheckResult::Ready),
             ServerCondition::NotReady => (latency, HealthCheckResult::NotReady { why: "500".into() }),
             // The kernel watches the check's connection and gives it up this long after the last packet.
             ServerCondition::PoweredOff(since) => {
@@ -204,7 +204,7 @@ fn clients_recover_within_5_s_of_losing_one_of_three() {
 }
 
 #[test]
-fn preference_is_stable_between_equally_near_servers() {
+fn preference_is_stable_between_healthy_servers() {
     for seed in 0..8 {
         let mut simulation = Simulation::new(seed, 3);
         simulation.run_for(Duration::from_secs(1));
@@ -215,7 +215,7 @@ fn preference_is_stable_between_equally_near_servers() {
 }
 
 #[test]
-fn flapping_server_is_held_back_longer_each_time() {
+fn flapping_server_does_not_move_the_preference() {
     for seed in 0..8 {
         let mut simulation = Simulation::new(seed, 2);
         simulation.run_for(Duration::from_secs(10));
@@ -227,7 +227,7 @@ fn flapping_server_is_held_back_longer_each_time() {
             simulation.run_for(Duration::from_secs(3));
         }
         assert!(
-            simulation.preference_changes < 30,
+            simulation.preference_changes < 5,
             "seed {seed}: {} changes in six minutes",
             simulation.preference_changes
         );

@@ -3,20 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::balancer::latency::ServerLatency;
 use crate::balancer::{BalancerTiming, BalancerView, ServerView};
-
-/// A server that failed is healthy again after this many ready answers in a row.
-const RECOVERY_ANSWERS: u32 = 2;
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HealthCheckResult {
     /// The server is ready.
-    Ready {
-        /// Time from the request to the answer.
-        latency: Duration,
-    },
+    Ready,
     /// The machine answers, but its API server is not ready: it returned another status, did not answer in time, or
     /// has a certificate that the cluster's authority did not sign.
     NotReady {
@@ -46,7 +39,7 @@ pub enum BalancerAction {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ServerHealth {
     Unchecked,
-    Healthy { since: Duration },
+    Healthy { since: Duration, last_answer: Duration },
     NotReady { since: Duration, why: String },
     Unreachable { since: Duration, why: String },
 }
@@ -66,19 +59,10 @@ impl ServerHealth {
 struct Server {
     address: SocketAddr,
     health: ServerHealth,
-    latency: ServerLatency,
-    /// Ready answers in a row.
-    consecutive_answers: u32,
-    /// When the server last answered that it is ready.
-    last_ready: Option<Duration>,
     /// When a check last failed.
-    last_failure: Duration,
+    last_failure: Option<Duration>,
     /// Whether a connection to the server failed since it was last ready.
     is_suspect: bool,
-    /// How often the server failed since it was last stable.
-    recent_failures: u32,
-    /// The server does not count as healthy before this time.
-    hold_until: Duration,
     next_check: Duration,
     is_checking: bool,
     /// When the last check began.
@@ -86,28 +70,20 @@ struct Server {
     connections: u32,
     /// When the server was removed from the list.
     removed_at: Option<Duration>,
-    rank: u64,
 }
 
 impl Server {
-    fn is_healthy(&self) -> bool {
-        matches!(self.health, ServerHealth::Healthy { .. })
-    }
-
     /// Lower is better for a new connection.
-    fn priority(&self) -> u8 {
+    fn priority(&self, timing: &BalancerTiming) -> u8 {
         match self.health {
-            ServerHealth::Healthy { .. } if !self.is_suspect => 0,
-            ServerHealth::Healthy { .. } => 1,
-            _ if self.consecutive_answers > 0 => 2,
+            ServerHealth::Healthy { .. } if self.is_suspect => 2,
+            ServerHealth::Healthy { last_answer, .. } => {
+                u8::from(self.last_failure.is_some_and(|failed| last_answer < failed + timing.recovery_time))
+            }
             ServerHealth::Unchecked => 3,
             ServerHealth::NotReady { .. } => 4,
             ServerHealth::Unreachable { .. } => 5,
         }
-    }
-
-    fn sort_key(&self) -> (u8, bool, u64) {
-        (self.priority(), self.latency.is_far, self.rank)
     }
 
     /// From this time on, its connections should be closed if another server can take them.
@@ -164,7 +140,6 @@ impl Balancer {
             }
             self.servers.push(server);
         }
-        self.promote_answering_servers(now);
     }
 
     fn create_server(&mut self, now: Duration, address: SocketAddr) -> Server {
@@ -172,19 +147,13 @@ impl Balancer {
         Server {
             address,
             health: ServerHealth::Unchecked,
-            latency: ServerLatency::default(),
-            consecutive_answers: 0,
-            last_ready: None,
-            last_failure: now,
+            last_failure: None,
             is_suspect: false,
-            recent_failures: 0,
-            hold_until: now,
             next_check: now,
             is_checking: false,
             last_check: None,
             connections: 0,
             removed_at: None,
-            rank: compute_rank(self.salt, address),
         }
     }
 
@@ -192,7 +161,9 @@ impl Balancer {
     pub fn pick(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let untried =
             self.servers.iter().filter(|server| server.removed_at.is_none() && !tried.contains(&server.address));
-        untried.min_by_key(|server| server.sort_key()).map(|server| server.address)
+        untried
+            .min_by_key(|server| (server.priority(&self.timing), compute_rank(self.salt, server.address)))
+            .map(|server| server.address)
     }
 
     /// Counts a connection that the caller begins to open.
@@ -233,7 +204,7 @@ impl Balancer {
         let Some(server) = self.server_mut(address) else { return };
         server.is_checking = false;
         match result {
-            HealthCheckResult::Ready { latency } => self.record_ready(now, address, latency),
+            HealthCheckResult::Ready => self.record_ready(now, address),
             HealthCheckResult::NotReady { why } => {
                 let since = server.failing_since().unwrap_or(now);
                 self.record_failure(now, address, ServerHealth::NotReady { since, why });
@@ -246,51 +217,27 @@ impl Balancer {
                 self.record_failure(now, address, ServerHealth::Unreachable { since, why });
             }
         }
-        self.promote_answering_servers(now);
-        let healthy = self.servers.iter().filter(|server| server.is_healthy() && server.removed_at.is_none());
-        if let Some(nearest) = healthy.filter_map(|server| server.latency.smoothed).min() {
-            for server in &mut self.servers {
-                server.latency.update_is_far(now, nearest, self.timing.min_dwell);
-            }
-        }
     }
 
-    fn record_ready(&mut self, now: Duration, address: SocketAddr, latency: Duration) {
-        let timing = self.timing;
-        let Some(server) = self.server_mut(address) else { return };
-        server.latency.record(latency);
-        server.consecutive_answers = server.consecutive_answers.saturating_add(1);
-        server.last_ready = Some(now);
+    fn record_ready(&mut self, now: Duration, address: SocketAddr) {
+        let Some(server) = self.servers.iter_mut().find(|server| server.address == address) else { return };
         server.is_suspect = false;
-        match server.health {
-            ServerHealth::Healthy { since } if now >= since + timing.failures_forgotten_after => {
-                server.recent_failures = 0
-            }
-            ServerHealth::Healthy { .. } => {}
-            ServerHealth::Unchecked => self.mark_healthy(now, address),
-            _ if server.consecutive_answers >= RECOVERY_ANSWERS && now >= server.hold_until => {
-                self.mark_healthy(now, address)
-            }
-            _ => {}
-        }
-        if let Some(server) = self.server_mut(address) {
-            server.next_check = now + if server.is_healthy() { timing.check_interval } else { timing.retry_interval };
+        server.next_check = now + self.timing.check_interval;
+        if let ServerHealth::Healthy { last_answer, .. } = &mut server.health {
+            *last_answer = now;
+        } else {
+            server.health = ServerHealth::Healthy { since: now, last_answer: now };
+            self.log_lines.push(describe_health(address, &server.health, server.connections));
         }
     }
 
     fn record_failure(&mut self, now: Duration, address: SocketAddr, health: ServerHealth) {
         let timing = self.timing;
         let Some(server) = self.server_mut(address) else { return };
-        server.consecutive_answers = 0;
-        server.last_failure = now;
+        server.last_failure = Some(now);
         server.next_check = now + timing.retry_interval;
-        if server.is_healthy() {
-            server.recent_failures = server.recent_failures.saturating_add(1);
-            let hold = timing.min_hold.saturating_mul(1 << (server.recent_failures - 1).min(16));
-            server.hold_until = now + hold.min(timing.max_hold);
-        }
         let has_changed = server.health.as_str() != health.as_str();
-        let description = describe_failure(address, &health, server.connections);
+        let description = describe_health(address, &health, server.connections);
         server.health = health;
         if has_changed {
             self.log_lines.push(description);
@@ -298,25 +245,6 @@ impl Balancer {
             for other in self.servers.iter_mut().filter(|other| other.address != address) {
                 other.next_check = other.next_check.min(now);
             }
-        }
-    }
-
-    fn mark_healthy(&mut self, now: Duration, address: SocketAddr) {
-        if let Some(server) = self.server_mut(address) {
-            server.health = ServerHealth::Healthy { since: now };
-            self.log_lines.push(format!("the API server {address} is ready"));
-        }
-    }
-
-    /// If no listed server is healthy, marks every server that answers as healthy, however often it has failed.
-    fn promote_answering_servers(&mut self, now: Duration) {
-        if self.servers.iter().any(|server| server.removed_at.is_none() && server.is_healthy()) {
-            return;
-        }
-        let answering =
-            self.servers.iter().filter(|server| server.removed_at.is_none() && server.consecutive_answers > 0);
-        for address in answering.map(|server| server.address).collect::<Vec<_>>() {
-            self.mark_healthy(now, address);
         }
     }
 
@@ -363,9 +291,10 @@ impl Balancer {
         let can_take_over = |other: &Server| match other.health {
             // If the other server was down itself, as all are while this machine has no network, this server must
             // have failed again since the other recovered.
-            ServerHealth::Healthy { since } => {
-                let has_answered = other.last_ready.is_some_and(|answered| answered > failing_since);
-                has_answered && other.removed_at.is_none() && (since <= failing_since || server.last_failure > since)
+            ServerHealth::Healthy { since, last_answer } => {
+                last_answer > failing_since
+                    && other.removed_at.is_none()
+                    && (since <= failing_since || server.last_failure > Some(since))
             }
             _ => false,
         };
@@ -396,7 +325,7 @@ impl Balancer {
                 _ => None,
             },
             preferred: preferred == Some(server.address),
-            far: server.latency.is_far,
+
             draining: server.removed_at.is_some(),
         };
         BalancerView { format: BalancerView::FORMAT_VERSION, servers: self.servers.iter().map(view_server).collect() }
@@ -407,7 +336,7 @@ impl Balancer {
     }
 }
 
-fn describe_failure(address: SocketAddr, health: &ServerHealth, connections: u32) -> String {
+fn describe_health(address: SocketAddr, health: &ServerHealth, connections: u32) -> String {
     match health {
         ServerHealth::NotReady { why, .. } => format!("the API server {address} is not ready: {why}"),
         ServerHealth::Unreachable { why, .. } => {

@@ -15,10 +15,6 @@ fn server(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 6443))
 }
 
-fn ready(milliseconds: u64) -> HealthCheckResult {
-    HealthCheckResult::Ready { latency: Duration::from_millis(milliseconds) }
-}
-
 fn unreachable() -> HealthCheckResult {
     HealthCheckResult::Unreachable { why: "no answer".into() }
 }
@@ -34,7 +30,7 @@ fn build_healthy_balancer(count: u8) -> (Balancer, Vec<SocketAddr>) {
     balancer.set_servers(at(0.0), &servers);
     balancer.poll_actions(at(0.0));
     for address in &servers {
-        balancer.record_check(at(0.0), *address, ready(2));
+        balancer.record_check(at(0.0), *address, HealthCheckResult::Ready);
     }
     let mut order = Vec::new();
     while let Some(next) = balancer.pick(&order) {
@@ -79,7 +75,7 @@ fn connections_close_once_another_server_has_answered() {
         assert!(actions.contains(&BalancerAction::StartCheck(*other)), "the others are checked at once: {actions:?}");
     }
     assert!(!actions.contains(&BalancerAction::Disconnect(order[0])));
-    balancer.record_check(at(3.01), order[2], ready(2));
+    balancer.record_check(at(3.01), order[2], HealthCheckResult::Ready);
     assert_eq!(poll_disconnects(&mut balancer, 3.01), [order[0]]);
     balancer.remove_connection(order[0]);
     assert!(poll_disconnects(&mut balancer, 3.02).is_empty());
@@ -95,9 +91,9 @@ fn losing_the_own_network_closes_no_connections() {
         assert!(poll_disconnects(&mut balancer, second).is_empty());
         assert!(balancer.pick(&[]).is_some(), "all are tried");
     }
-    balancer.record_check(at(9.0), order[1], ready(2));
+    balancer.record_check(at(9.0), order[1], HealthCheckResult::Ready);
     assert!(poll_disconnects(&mut balancer, 9.0).is_empty(), "the other may be back too");
-    balancer.record_check(at(9.2), order[0], ready(2));
+    balancer.record_check(at(9.2), order[0], HealthCheckResult::Ready);
     assert!(poll_disconnects(&mut balancer, 9.2).is_empty());
 }
 
@@ -107,7 +103,7 @@ fn only_the_server_that_stays_away_loses_its_connections() {
     balancer.add_connection(order[0]);
     balancer.record_check(at(3.0), order[0], unreachable());
     balancer.record_check(at(3.5), order[1], unreachable());
-    balancer.record_check(at(9.0), order[1], ready(2));
+    balancer.record_check(at(9.0), order[1], HealthCheckResult::Ready);
     assert!(poll_disconnects(&mut balancer, 9.0).is_empty(), "it is checked again first");
     balancer.record_check(at(9.5), order[0], unreachable());
     assert_eq!(poll_disconnects(&mut balancer, 9.5), [order[0]]);
@@ -118,7 +114,7 @@ fn server_that_is_not_ready_keeps_connections_for_10_s() {
     let (mut balancer, order) = build_healthy_balancer(2);
     balancer.add_connection(order[0]);
     balancer.record_check(at(1.0), order[0], not_ready());
-    balancer.record_check(at(1.1), order[1], ready(2));
+    balancer.record_check(at(1.1), order[1], HealthCheckResult::Ready);
     assert_eq!(balancer.pick(&[]), Some(order[1]));
     assert!(poll_disconnects(&mut balancer, 10.9).is_empty());
     balancer.record_check(at(10.9), order[0], not_ready());
@@ -133,7 +129,7 @@ fn answering_server_is_tried_first_among_failed_ones() {
     for address in &order[1..] {
         balancer.record_check(at(1.0), *address, not_ready());
     }
-    balancer.record_check(at(1.5), order[2], ready(2));
+    balancer.record_check(at(1.5), order[2], HealthCheckResult::Ready);
     assert_eq!(balancer.pick(&order[..1]), Some(order[2]));
 }
 
@@ -147,30 +143,20 @@ fn connections_without_an_alternative_cause_no_wakeup() {
 }
 
 #[test]
-fn recovery_takes_two_answers_and_a_growing_pause() {
+fn recovered_server_is_preferred_again_after_30_s() {
     let (mut balancer, order) = build_healthy_balancer(2);
-    let mut now = 0.0;
-    let mut measure_pause = |healthy_before: f64| {
-        now += healthy_before;
-        balancer.record_check(at(now), order[0], ready(2));
-        balancer.record_check(at(now), order[0], not_ready());
-        let failed_at = now;
-        while balancer.pick(&[]) != Some(order[0]) {
-            now += 0.5;
-            balancer.record_check(at(now), order[1], ready(2));
-            balancer.record_check(at(now), order[0], ready(2));
-        }
-        now - failed_at
-    };
-    assert_eq!([1.0; 7].map(&mut measure_pause), [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0]);
-    assert_eq!([59.5, 60.0].map(measure_pause), [30.0, 1.0], "failures are forgotten after a minute");
+    balancer.record_check(at(1.0), order[0], not_ready());
+    for (second, preferred) in [(2.0, order[1]), (30.9, order[1]), (31.0, order[0])] {
+        balancer.record_check(at(second), order[0], HealthCheckResult::Ready);
+        assert_eq!(balancer.pick(&[]), Some(preferred), "at {second} s");
+    }
 }
 
 #[test]
 fn only_server_recovers_with_its_first_answer() {
     let (mut balancer, order) = build_healthy_balancer(1);
     balancer.record_check(at(1.0), order[0], unreachable());
-    balancer.record_check(at(1.1), order[0], ready(2));
+    balancer.record_check(at(1.1), order[0], HealthCheckResult::Ready);
     assert_eq!(balancer.view().servers[0].health, "healthy");
     assert!(
         balancer.poll_actions(at(1.1)).contains(&BalancerAction::Log(format!("the API server {} is ready", order[0])))
@@ -183,7 +169,7 @@ fn server_with_a_failed_connection_is_tried_last() {
     balancer.suspect_server(at(2.0), order[0]);
     assert_eq!(balancer.pick(&[]), Some(order[1]));
     assert!(balancer.poll_actions(at(2.0)).contains(&BalancerAction::StartCheck(order[0])), "it is checked at once");
-    balancer.record_check(at(2.1), order[0], ready(2));
+    balancer.record_check(at(2.1), order[0], HealthCheckResult::Ready);
     assert_eq!(balancer.pick(&[]), Some(order[0]));
 }
 
@@ -213,7 +199,7 @@ fn removed_server_is_no_alternative_for_connections() {
     balancer.add_connection(order[1]);
     balancer.set_servers(at(1.0), &[order[0]]);
     balancer.record_check(at(3.0), order[0], unreachable());
-    balancer.record_check(at(3.1), order[1], ready(2));
+    balancer.record_check(at(3.1), order[1], HealthCheckResult::Ready);
     assert!(poll_disconnects(&mut balancer, 3.1).is_empty());
 }
 
@@ -228,12 +214,8 @@ fn server_that_is_listed_again_keeps_its_state() {
 }
 
 #[test]
-fn server_with_lower_latency_is_preferred() {
+fn view_names_the_preferred_server() {
     let (mut balancer, order) = build_healthy_balancer(2);
-    for second in 1..30 {
-        balancer.record_check(at(f64::from(second)), order[0], ready(40));
-        balancer.record_check(at(f64::from(second)), order[1], ready(3));
-    }
-    assert_eq!(balancer.pick(&[]), Some(order[1]));
-    insta::assert_snapshot!(balancer.view().to_json(), @r#"{"format":1,"servers":[{"address":"192.0.2.1:6443","health":"healthy","preferred":false,"far":true,"draining":false},{"address":"192.0.2.2:6443","health":"healthy","preferred":true,"far":false,"draining":false}]}"#);
+    balancer.record_check(at(1.0), order[0], not_ready());
+    insta::assert_snapshot!(balancer.view().to_json(), @r#"{"format":1,"servers":[{"address":"192.0.2.1:6443","health":"not-ready","why":"status 500","preferred":false,"draining":false},{"address":"192.0.2.2:6443","health":"healthy","preferred":true,"draining":false}]}"#);
 }

@@ -24,8 +24,6 @@ pub struct ServerView {
     pub why: Option<String>,
     /// Whether a new connection would try this server first.
     pub preferred: bool,
-    /// Whether the server is clearly farther than the nearest one.
-    pub far: bool,
     /// Whether the server was removed from the list and keeps only its open connections.
     pub draining: bool,
 }
@@ -34,8 +32,7 @@ impl ServerView {
     /// Describes the server on one line.
     pub fn describe(&self) -> String {
         let reason = self.why.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        let marks =
-            [(self.preferred, ", new connections go there"), (self.far, ", far"), (self.draining, ", draining")];
+        let marks = [(self.preferred, ", new connections go there"), (self.draining, ", draining")];
         let marks: String = marks.iter().filter(|(applies, _)| *applies).map(|(_, text)| *text).collect();
         format!("{:<24} {}{reason}{marks}", self.address, self.health)
     }

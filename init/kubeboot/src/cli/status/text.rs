@@ -237,7 +237,6 @@ mod tests {
                         health: "unreachable".into(),
                         why: Some("it does not answer".into()),
                         preferred: false,
-                        far: false,
                         draining: false,
                     },
                     ServerView {
@@ -245,7 +244,6 @@ mod tests {
                         health: "healthy".into(),
                         why: None,
                         preferred: true,
-                        far: false,
                         draining: false,
                     },
                 ],

@@ -125,7 +125,7 @@ impl HealthCheck {
             None => self.check_new_connection(tls_config, timeouts).await.map_err(CheckOutcome::Finished),
         };
         match result {
-            Ok(latency) => CheckOutcome::Finished(HealthCheckResult::Ready { latency }),
+            Ok(()) => CheckOutcome::Finished(HealthCheckResult::Ready),
             Err(outcome) => outcome,
         }
     }
@@ -134,7 +134,7 @@ impl HealthCheck {
         &mut self,
         mut connection: CheckConnection,
         timeouts: CheckTimeouts,
-    ) -> Result<Duration, CheckOutcome> {
+    ) -> Result<(), CheckOutcome> {
         if connection.is_silent() {
             // The kernel is about to close this connection. A request would delay that, because the kernel sends no
             // probes while data is unacknowledged.
@@ -157,7 +157,7 @@ impl HealthCheck {
         &mut self,
         tls_config: Arc<ClientConfig>,
         timeouts: CheckTimeouts,
-    ) -> Result<Duration, HealthCheckResult> {
+    ) -> Result<(), HealthCheckResult> {
         let socket = timeout(timeouts.connect, tcp::open_connection(None, self.address, tcp::CHECK_KEEPALIVE)).await;
         let socket = socket
             .map_err(|_| HealthCheckResult::Unreachable { why: "it does not answer".to_owned() })?
@@ -178,17 +178,13 @@ impl HealthCheck {
         self.evaluate_answer(connection, answer)
     }
 
-    /// Returns the latency of a server that is ready, and keeps its connection.
-    fn evaluate_answer(
-        &mut self,
-        connection: CheckConnection,
-        answer: HealthAnswer,
-    ) -> Result<Duration, HealthCheckResult> {
+    /// Checks that the server is ready, and then keeps its connection.
+    fn evaluate_answer(&mut self, connection: CheckConnection, answer: HealthAnswer) -> Result<(), HealthCheckResult> {
         if answer.status != 200 {
             return Err(HealthCheckResult::NotReady { why: format!("/readyz answers {}", answer.status) });
         }
         self.connection = answer.is_reusable.then_some(connection);
-        Ok(answer.latency)
+        Ok(())
     }
 
     /// Waits until the kept connection ends, and drops it.
@@ -206,7 +202,6 @@ impl HealthCheck {
 struct HealthAnswer {
     status: u16,
     is_reusable: bool,
-    latency: Duration,
 }
 
 impl CheckConnection {
@@ -224,7 +219,6 @@ impl CheckConnection {
     }
 
     async fn request_health(&mut self) -> io::Result<HealthAnswer> {
-        let requested_at = clock::monotonic();
         self.stream.write_all(HEALTH_REQUEST).await?;
         self.stream.flush().await?;
         let mut response = Vec::with_capacity(1024);
@@ -233,8 +227,7 @@ impl CheckConnection {
             let count = stream.read_buf(&mut response).await?;
             match parse_response(&response) {
                 HealthResponse::Complete { status, reusable } => {
-                    let latency = clock::monotonic().saturating_sub(requested_at);
-                    return Ok(HealthAnswer { status, is_reusable: reusable, latency });
+                    return Ok(HealthAnswer { status, is_reusable: reusable });
                 }
                 HealthResponse::Invalid => return Err(io::Error::other("it does not speak HTTP")),
                 HealthResponse::Incomplete if stream.limit() == 0 => {

@@ -29,12 +29,9 @@ const TEST_CONFIG: BalancerConfig = BalancerConfig {
     timing: BalancerTiming {
         check_interval: Duration::from_millis(40),
         retry_interval: Duration::from_millis(20),
-        min_hold: Duration::from_millis(20),
-        max_hold: Duration::from_millis(100),
-        failures_forgotten_after: Duration::from_secs(1),
+        recovery_time: Duration::from_millis(100),
         not_ready_timeout: Duration::from_millis(200),
         drain_timeout: Duration::from_millis(200),
-        min_dwell: Duration::from_secs(30),
     },
 };
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(5);
