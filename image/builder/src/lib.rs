@@ -17,6 +17,7 @@ pub mod debian_mirrors;
 pub mod host;
 pub mod image;
 pub mod kubeboot_binary;
+pub mod oci;
 pub mod pe;
 pub mod progress;
 pub mod qemu;

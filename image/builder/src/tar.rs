@@ -1,68 +1,59 @@
 //! Writes tar archives that depend only on their files: every owner is root, every time is 0.
-//! Source: POSIX.1-2017, pax, "ustar Interchange Format".
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
+use tar::{Builder, EntryType, Header};
 
 /// An archive in memory.
-#[derive(Debug, Default)]
-pub struct TarWriter(Vec<u8>);
+pub struct TarWriter(Builder<Vec<u8>>);
 
-const BLOCK_SIZE: usize = 512;
+impl Default for TarWriter {
+    fn default() -> Self {
+        TarWriter(Builder::new(Vec::new()))
+    }
+}
 
 impl TarWriter {
     /// Adds a file.
     ///
     /// # Errors
-    /// The name is longer than 100 bytes, or the file longer than 8 GiB.
+    /// The name is not a relative path.
     pub fn add_file(&mut self, name: &str, mode: u32, contents: &[u8]) -> Result<()> {
-        self.add_entry(name, mode, b'0', "", contents)
+        self.add_entry(name, mode, EntryType::Regular, "", contents)
     }
 
     /// Adds a directory.
     ///
     /// # Errors
-    /// The name is longer than 100 bytes.
+    /// The name is not a relative path.
     pub fn add_directory(&mut self, name: &str, mode: u32) -> Result<()> {
-        self.add_entry(&format!("{name}/"), mode, b'5', "", &[])
+        self.add_entry(&format!("{name}/"), mode, EntryType::Directory, "", &[])
     }
 
     /// Adds a symbolic link.
     ///
     /// # Errors
-    /// The name or the target is longer than 100 bytes.
+    /// The name is not a relative path, or the target is longer than 100 bytes.
     pub fn add_symlink(&mut self, name: &str, target: &str) -> Result<()> {
-        self.add_entry(name, 0o777, b'2', target, &[])
+        self.add_entry(name, 0o777, EntryType::Symlink, target, &[])
     }
 
-    /// Ends the archive with two blocks of zeroes and returns it.
+    /// Ends the archive and returns it.
     #[must_use]
-    pub fn finish(mut self) -> Vec<u8> {
-        self.0.extend_from_slice(&[0; 2 * BLOCK_SIZE]);
-        self.0
+    pub fn finish(self) -> Vec<u8> {
+        self.0.into_inner().expect("writing to memory does not fail")
     }
 
-    fn add_entry(&mut self, name: &str, mode: u32, kind: u8, target: &str, contents: &[u8]) -> Result<()> {
-        ensure!(name.len() <= 100, "Cannot archive {name}: its name is longer than 100 bytes");
-        ensure!(target.len() <= 100, "Cannot archive {name}: its target is longer than 100 bytes");
-        ensure!(contents.len() < 1 << 33, "Cannot archive {name}: it is longer than 8 GiB");
-        let mut header = [0; BLOCK_SIZE];
-        let mut put = |offset: usize, text: &str| header[offset..offset + text.len()].copy_from_slice(text.as_bytes());
-        put(0, name);
-        put(100, &format!("{mode:07o}\0"));
-        put(108, "0000000\0"); // owner
-        put(116, "0000000\0"); // group
-        put(124, &format!("{:011o}\0", contents.len()));
-        put(136, "00000000000\0"); // time
-        put(148, "        "); // the checksum counts as blanks while it is computed
-        put(157, target);
-        put(257, "ustar\x0000");
-        header[156] = kind;
-        let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-        header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        self.0.extend_from_slice(&header);
-        self.0.extend_from_slice(contents);
-        self.0.resize(self.0.len().next_multiple_of(BLOCK_SIZE), 0);
-        Ok(())
+    fn add_entry(&mut self, name: &str, mode: u32, kind: EntryType, target: &str, contents: &[u8]) -> Result<()> {
+        let mut header = Header::new_ustar();
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_size(contents.len() as u64);
+        header
+            .set_link_name_literal(target)
+            .and_then(|()| self.0.append_data(&mut header, name, contents))
+            .with_context(|| format!("Cannot archive {name}"))
     }
 }
 
@@ -98,11 +89,5 @@ mod tests {
         );
         let contents = Command::new("tar").arg("-xOf").arg(&path).arg("bin/pause").output().unwrap();
         assert_eq!(contents.stdout, [b'x'; 700]);
-    }
-
-    #[test]
-    fn name_over_100_bytes_is_rejected() {
-        assert!(TarWriter::default().add_file(&"n".repeat(101), 0o644, &[]).is_err());
-        assert!(TarWriter::default().add_file(&"n".repeat(100), 0o644, &[]).is_ok());
     }
 }

@@ -1,17 +1,16 @@
 //! Builds OCI image archives, so that a pod can run without a registry, as on an air-gapped node.
-//!
-//! Source: OCI image specification 1.1, "image-layout" and "manifest"; the name annotation is containerd's.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use image_builder::cache::{Cache, CacheKey, EntryCheck, encode_hex};
+use image_builder::cache::{Cache, CacheKey, EntryCheck};
 use image_builder::command::{capture_output, run_command};
+use image_builder::oci::build_image_archive;
 use image_builder::tar::TarWriter;
-use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
+use serde_json::json;
+use sha2::Digest;
 
 use crate::apt;
 
@@ -54,7 +53,11 @@ fn build_busybox_archives() -> Result<PathBuf> {
         for (name, page) in ARCHIVES {
             fs::write(
                 folder.join(name),
-                build_image_archive(BUSYBOX_IMAGE, &build_layer(&bytes, applets.lines(), page)?)?,
+                build_image_archive(
+                    BUSYBOX_IMAGE,
+                    &json!({ "Env": ["PATH=/bin"], "Cmd": ["/bin/sh"] }),
+                    &build_layer(&bytes, applets.lines(), page)?,
+                )?,
             )?;
         }
         fs::remove_dir_all(&work).with_context(|| format!("can't remove {}", work.display()))
@@ -86,47 +89,10 @@ fn build_layer<'a>(busybox: &[u8], applets: impl Iterator<Item = &'a str>, page:
     Ok(tar.finish())
 }
 
-/// Builds the archive of an image with one uncompressed layer.
-fn build_image_archive(name: &str, layer: &[u8]) -> Result<Vec<u8>> {
-    let layer_digest = encode_hex(&Sha256::digest(layer));
-    let config = json!({
-        "architecture": "amd64", "os": "linux",
-        "config": { "Env": ["PATH=/bin"], "Cmd": ["/bin/sh"] },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer_digest}")] },
-    })
-    .to_string();
-    let manifest = json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": create_descriptor("application/vnd.oci.image.config.v1+json", config.as_bytes()),
-        "layers": [create_descriptor("application/vnd.oci.image.layer.v1.tar", layer)],
-    })
-    .to_string();
-    let mut entry = create_descriptor("application/vnd.oci.image.manifest.v1+json", manifest.as_bytes());
-    entry["annotations"] = json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": name });
-    let index = json!({
-        "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [entry],
-    });
-    let mut tar = TarWriter::default();
-    tar.add_file("oci-layout", 0o644, br#"{"imageLayoutVersion":"1.0.0"}"#)?;
-    tar.add_file("index.json", 0o644, index.to_string().as_bytes())?;
-    tar.add_directory("blobs", 0o755)?;
-    tar.add_directory("blobs/sha256", 0o755)?;
-    for blob in [layer, config.as_bytes(), manifest.as_bytes()] {
-        tar.add_file(&format!("blobs/sha256/{}", encode_hex(&Sha256::digest(blob))), 0o644, blob)?;
-    }
-    Ok(tar.finish())
-}
-
-/// Creates an OCI descriptor, which refers to a blob by its digest.
-#[must_use]
-pub fn create_descriptor(media_type: &str, contents: &[u8]) -> Value {
-    let digest = format!("sha256:{}", encode_hex(&Sha256::digest(contents)));
-    json!({ "mediaType": media_type, "digest": digest, "size": contents.len() })
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::command::run_with_input;
 
@@ -137,7 +103,7 @@ mod tests {
 
     #[test]
     fn descriptors_point_to_their_blobs() {
-        let archive = build_image_archive("a.local/b:1", b"layer").unwrap();
+        let archive = build_image_archive("a.local/b:1", &json!({}), b"layer").unwrap();
         let index = read_json(&archive, "index.json");
         let entry = &index["manifests"][0];
         assert_eq!(entry["annotations"]["io.containerd.image.name"], "a.local/b:1");

@@ -157,7 +157,11 @@ mod tests {
     fn tag_resolves_to_its_manifest_and_unknown_paths_to_404() {
         let folder = tempfile::tempdir().unwrap();
         let archive = folder.path().join("image.tar");
-        fs::write(&archive, super::super::build_image_archive("a/b:1", b"a layer").unwrap()).unwrap();
+        fs::write(
+            &archive,
+            image_builder::oci::build_image_archive("a/b:1", &serde_json::json!({}), b"a layer").unwrap(),
+        )
+        .unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let registry = Registry::serve_archive(listener, &archive, &folder.path().join("registry")).unwrap();

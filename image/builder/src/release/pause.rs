@@ -1,6 +1,5 @@
 //! Builds the only image that kubeboot's pods use, as an OCI archive: a static `pause`, an empty `/tmp`, and
-//! nothing else. Source: OCI Image Format 1.1, image-layout.md. containerd imports the image under the name in
-//! `io.containerd.image.name`.
+//! nothing else.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +7,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use model::kubernetes::PAUSE_IMAGE;
-use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
+use serde_json::json;
+use sha2::Digest as _;
 
-use crate::cache::{Cache, CacheKey, EntryCheck, encode_hex, ensure_identical};
+use crate::cache::{Cache, CacheKey, EntryCheck, ensure_identical};
+use crate::oci::build_image_archive;
 use crate::tar::TarWriter;
 use crate::{command, find_repository_root, host};
 
@@ -57,65 +57,7 @@ fn pack_oci_archive(pause: &[u8]) -> Result<Vec<u8>> {
     let mut layer = TarWriter::default();
     layer.add_file("pause", 0o755, pause)?;
     layer.add_directory("tmp", 0o1777)?;
-    let layer = Blob::new("application/vnd.oci.image.layer.v1.tar", layer.finish());
-    let config = Blob::from_json(
-        "application/vnd.oci.image.config.v1+json",
-        &json!({
-            "architecture": "amd64",
-            "os": "linux",
-            "config": { "Entrypoint": ["/pause"], "WorkingDir": "/" },
-            "rootfs": { "type": "layers", "diff_ids": [layer.digest()] },
-        }),
-    );
-    let manifest = Blob::from_json(
-        "application/vnd.oci.image.manifest.v1+json",
-        &json!({
-            "schemaVersion": 2,
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": config.descriptor(),
-            "layers": [layer.descriptor()],
-        }),
-    );
-    let mut entry = manifest.descriptor();
-    entry["annotations"] = json!({ "io.containerd.image.name": PAUSE_IMAGE, "org.opencontainers.image.ref.name": "1" });
-    let index = json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": [entry],
-    });
-    let mut archive = TarWriter::default();
-    archive.add_file("oci-layout", 0o644, json!({ "imageLayoutVersion": "1.0.0" }).to_string().as_bytes())?;
-    archive.add_file("index.json", 0o644, index.to_string().as_bytes())?;
-    for blob in [&manifest, &config, &layer] {
-        archive.add_file(&format!("blobs/sha256/{}", blob.sha256), 0o644, &blob.bytes)?;
-    }
-    Ok(archive.finish())
-}
-
-/// Contents that are addressed by their digest.
-struct Blob {
-    media_type: &'static str,
-    bytes: Vec<u8>,
-    sha256: String,
-}
-
-impl Blob {
-    fn new(media_type: &'static str, bytes: Vec<u8>) -> Self {
-        let sha256 = encode_hex(&Sha256::digest(&bytes));
-        Self { media_type, bytes, sha256 }
-    }
-
-    fn from_json(media_type: &'static str, value: &Value) -> Self {
-        Self::new(media_type, value.to_string().into_bytes())
-    }
-
-    fn digest(&self) -> String {
-        format!("sha256:{}", self.sha256)
-    }
-
-    fn descriptor(&self) -> Value {
-        json!({ "mediaType": self.media_type, "digest": self.digest(), "size": self.bytes.len() })
-    }
+    build_image_archive(PAUSE_IMAGE, &json!({ "Entrypoint": ["/pause"], "WorkingDir": "/" }), &layer.finish())
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::certificates::DAY;
 use crate::certificates::profile::{CertificateAuthority, CertificateSpec, ExtendedKeyUsage};
-use crate::ssh::SshReader;
+use crate::ssh::SshPublicKey;
 
 /// How long an admin's certificate is valid, in seconds.
 pub const ADMIN_CERTIFICATE_LIFETIME: u64 = 30 * DAY;
@@ -66,10 +66,10 @@ impl AdminKey {
         let (Some(key_type), Some(encoded)) = (fields.next(), fields.next()) else {
             return Err(AdminKeyError::Malformed);
         };
-        let (curve, prefix, length): (Option<&str>, &[u8], usize) = match key_type {
-            "ssh-ed25519" => (None, ED25519_PREFIX, 32),
-            "ecdsa-sha2-nistp256" => (Some("nistp256"), P256_PREFIX, 65),
-            "ecdsa-sha2-nistp384" => (Some("nistp384"), P384_PREFIX, 97),
+        let prefix = match key_type {
+            "ssh-ed25519" => ED25519_PREFIX,
+            "ecdsa-sha2-nistp256" => P256_PREFIX,
+            "ecdsa-sha2-nistp384" => P384_PREFIX,
             other if other.chars().all(|c| c.is_ascii_alphanumeric() || "-@.".contains(c)) => {
                 return Err(AdminKeyError::UnsupportedType(other.to_owned()));
             }
@@ -77,7 +77,12 @@ impl AdminKey {
         };
         let damaged = || AdminKeyError::Damaged(key_type.to_owned());
         let wire = STANDARD.decode(encoded).map_err(|_| damaged())?;
-        let key = read_public_key(&wire, key_type, curve).filter(|key| key.len() == length).ok_or_else(damaged)?;
+        let key: &[u8] = match SshPublicKey::parse(&wire).ok().filter(|key| key.type_name() == key_type) {
+            Some(SshPublicKey::Ed25519(key)) => key,
+            Some(SshPublicKey::EcdsaP256(key)) => key,
+            Some(SshPublicKey::EcdsaP384(key)) => key,
+            _ => return Err(damaged()),
+        };
         Ok(AdminKey { digest: Sha256::digest(&wire).into(), spki: [prefix, key].concat(), public_key: key.to_vec() })
     }
 
@@ -108,18 +113,6 @@ impl AdminKey {
 impl fmt::Display for AdminKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.fingerprint())
-    }
-}
-
-/// Returns the bits of a public key in ssh wire format if it has this type and curve.
-fn read_public_key<'a>(wire: &'a [u8], key_type: &str, curve: Option<&str>) -> Option<&'a [u8]> {
-    let mut fields = SshReader(wire);
-    if fields.read_string()? != key_type.as_bytes() {
-        return None;
-    }
-    match curve {
-        Some(curve) => fields.read_ecdsa_point(curve.as_bytes()),
-        None => fields.read_last_string(),
     }
 }
 

@@ -1,97 +1,11 @@
-//! Converts JSON values to YAML (1.2, block style) for files that people read. Strings are quoted as in JSON,
-//! which YAML reads the same way, unless they are plain words.
+//! Converts JSON values to YAML, for files that people read.
 
 use serde_json::Value;
 
-/// Returns the value as a YAML document.
+/// Returns the value as a YAML document. Each string stays on one line, so that people can search for a flag.
 pub fn to_string(value: &Value) -> String {
-    if is_single_line(value) {
-        return format_scalar(value) + "\n";
-    }
-    let mut out = String::new();
-    write_block(value, 0, &mut out);
-    out
-}
-
-/// Writes a map or list that is not empty, and indents each line by `depth` times two spaces.
-fn write_block(value: &Value, depth: usize, out: &mut String) {
-    let indent = "  ".repeat(depth);
-    match value {
-        Value::Object(map) => {
-            for (key, value) in map {
-                out.push_str(&indent);
-                out.push_str(&quote_if_needed(key));
-                out.push(':');
-                write_map_value(value, depth + usize::from(!value.is_array()), out);
-            }
-        }
-        Value::Array(list) => {
-            for value in list {
-                out.push_str(&indent);
-                out.push('-');
-                write_list_item(value, depth, out);
-            }
-        }
-        _ => {}
-    }
-}
-
-/// Writes the value after `key:`.
-fn write_map_value(value: &Value, depth: usize, out: &mut String) {
-    if is_single_line(value) {
-        out.push(' ');
-        out.push_str(&format_scalar(value));
-        out.push('\n');
-    } else {
-        out.push('\n');
-        write_block(value, depth, out);
-    }
-}
-
-/// Writes a list item after `-`. A map starts on the same line.
-fn write_list_item(value: &Value, depth: usize, out: &mut String) {
-    if is_single_line(value) {
-        out.push(' ');
-        out.push_str(&format_scalar(value));
-        out.push('\n');
-        return;
-    }
-    let mut inner = String::new();
-    write_block(value, depth + 1, &mut inner);
-    out.push(' ');
-    out.push_str(inner.trim_start_matches(' '));
-}
-
-/// Whether the value is a scalar, an empty map or an empty list.
-fn is_single_line(value: &Value) -> bool {
-    match value {
-        Value::Object(map) => map.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        _ => true,
-    }
-}
-
-/// Formats a value for which [`is_single_line`] is true.
-fn format_scalar(value: &Value) -> String {
-    match value {
-        Value::String(text) => quote_if_needed(text),
-        Value::Object(_) => "{}".to_owned(),
-        Value::Array(_) => "[]".to_owned(),
-        other => other.to_string(),
-    }
-}
-
-/// Returns the text without quotes if no YAML reader can misread it, otherwise as a JSON string.
-fn quote_if_needed(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=,*+@".contains(c);
-    let is_plain_start = |c: char| c.is_ascii_alphabetic() || c == '/' || text.starts_with("--");
-    // YAML 1.1 or 1.2 reads these as a boolean or null.
-    let lowercase = text.to_ascii_lowercase();
-    let is_keyword = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"].contains(&lowercase.as_str());
-    if text.starts_with(is_plain_start) && text.chars().all(is_plain) && !is_keyword {
-        return text.to_owned();
-    }
-    Value::String(text.to_owned()).to_string()
+    let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
+    serde_saphyr::to_string_with_options(value, options).expect("YAML can express every JSON value")
 }
 
 #[cfg(test)]
@@ -107,6 +21,33 @@ mod tests {
             "kind": "Pod", "empty": {}, "none": [], "number": 3, "on": "on", "port": "80",
             "list": [{"a": 1, "b": ["x", "--y=z:1"]}, "text: here", ["nested"]],
         })));
+    }
+
+    /// Kubernetes reads YAML 1.1, and people choose such names and labels.
+    #[test]
+    fn texts_that_look_like_other_types_are_quoted() {
+        let texts = [
+            "y",
+            "N",
+            "off",
+            "No",
+            "null",
+            "~",
+            "010",
+            "089",
+            "0x1f",
+            "0b1",
+            "0o7",
+            "1_000",
+            "1e3",
+            "1.",
+            ".5",
+            ".inf",
+            "2026-12-24",
+        ];
+        let unquoted: Vec<_> =
+            texts.iter().filter(|text| !to_string(&json!({"a": text})).contains(['"', '\''])).collect();
+        assert!(unquoted.is_empty(), "{unquoted:?}");
     }
 
     fn any_value() -> impl Strategy<Value = Value> {

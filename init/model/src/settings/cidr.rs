@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// An address block such as `10.244.0.0/16`; the address is the block's first.
@@ -19,18 +20,12 @@ pub struct Cidr {
 impl Cidr {
     /// Returns the block with this prefix length that contains the address.
     pub fn containing(address: IpAddr, prefix: u8) -> Cidr {
-        let (number, width) = address_to_number(address);
-        Cidr { address: number_to_address(address, mask(number, prefix, width)), prefix }
+        Cidr { address: IpNet::new(address, prefix).map_or(address, |block| block.network()), prefix }
     }
 
     /// Returns whether `address` is in the block.
     pub fn contains(&self, address: IpAddr) -> bool {
-        match (address_to_number(self.address), address_to_number(address)) {
-            ((own, width), (other, other_width)) if width == other_width => {
-                mask(own, self.prefix, width) == mask(other, self.prefix, width)
-            }
-            _ => false,
-        }
+        IpNet::new(self.address, self.prefix).is_ok_and(|block| block.contains(&address))
     }
 
     /// Returns whether the blocks share an address.
@@ -40,9 +35,11 @@ impl Cidr {
 
     /// Returns the `n`th address of the block, counted from 0; `None` if the block has fewer addresses.
     pub fn nth(&self, n: u32) -> Option<IpAddr> {
-        let (first, width) = address_to_number(self.address);
-        let address = first.checked_add(u128::from(n))?;
-        (mask(address, self.prefix, width) == first).then(|| number_to_address(self.address, address))
+        let address = match self.address {
+            IpAddr::V4(first) => IpAddr::V4(first.to_bits().checked_add(n)?.into()),
+            IpAddr::V6(first) => IpAddr::V6(first.to_bits().checked_add(n.into())?.into()),
+        };
+        self.contains(address).then_some(address)
     }
 
     /// Returns the block's first subnet with this prefix length, or the block itself if it is not larger than that.
@@ -50,20 +47,6 @@ impl Cidr {
     pub fn first_subnet(&self, prefix: u8) -> Cidr {
         Cidr { address: self.address, prefix: prefix.max(self.prefix) }
     }
-}
-
-/// Returns the address as a number, and its width in bits.
-fn address_to_number(address: IpAddr) -> (u128, u8) {
-    match address {
-        IpAddr::V4(v4) => (u128::from(u32::from(v4)), 32),
-        IpAddr::V6(v6) => (u128::from(v6), 128),
-    }
-}
-
-/// Sets all bits after the prefix to zero.
-fn mask(address: u128, prefix: u8, width: u8) -> u128 {
-    let host = u32::from(width - prefix.min(width));
-    if host >= 128 { 0 } else { address >> host << host }
 }
 
 impl fmt::Display for Cidr {
@@ -98,7 +81,7 @@ impl FromStr for Cidr {
             return Err(expected());
         }
         let prefix: u8 = prefix.parse().map_err(|_| expected())?;
-        let (_, width) = address_to_number(address);
+        let width = IpNet::from(address).max_prefix_len();
         if prefix > width {
             return Err(format!("a prefix of at most {width} bits"));
         }
@@ -107,14 +90,6 @@ impl FromStr for Cidr {
             return Err(format!("the block's first address: {block}"));
         }
         Ok(block)
-    }
-}
-
-/// The inverse of [`address_to_number`], for an address of the same family as `family`.
-fn number_to_address(family: IpAddr, number: u128) -> IpAddr {
-    match family {
-        IpAddr::V4(_) => IpAddr::V4(u32::try_from(number).unwrap_or_default().into()),
-        IpAddr::V6(_) => IpAddr::V6(number.into()),
     }
 }
 
@@ -158,9 +133,8 @@ mod tests {
         fn printed_block_parses_back(number: u128, prefix in 0u8..=128, is_ipv4: bool) {
             let width = if is_ipv4 { 32 } else { 128 };
             let prefix = prefix % (width + 1);
-            let first = mask(if is_ipv4 { number & u128::from(u32::MAX) } else { number }, prefix, width);
-            let family: IpAddr = if is_ipv4 { "0.0.0.0".parse().expect("v4") } else { "::".parse().expect("v6") };
-            let block = Cidr { address: number_to_address(family, first), prefix };
+            let address = if is_ipv4 { IpAddr::V4((number as u32).into()) } else { IpAddr::V6(number.into()) };
+            let block = Cidr::containing(address, prefix);
             prop_assert_eq!(block.to_string().parse::<Cidr>(), Ok(block));
             prop_assert!(block.contains(block.address));
         }

@@ -18,7 +18,6 @@ pub mod private_key_file;
 pub mod redact;
 pub mod request;
 pub mod ssh_agent;
-pub mod tar;
 pub mod user;
 pub mod worker_rejection;
 

@@ -16,6 +16,7 @@ use aws_lc_rs::signature::{
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 pub use model::ssh::SshReader;
+use model::ssh::{SshKeyError, SshPublicKey};
 
 /// The SSHSIG namespace: `ssh-keygen -Y sign -n enrolment-1@kubeboot`.
 pub const NAMESPACE: &str = "enrolment-1@kubeboot";
@@ -40,6 +41,15 @@ pub enum SshSignatureError {
     UserNotPresent,
     /// The signature is not by this key over this message.
     VerificationFailed,
+}
+
+impl From<SshKeyError> for SshSignatureError {
+    fn from(error: SshKeyError) -> Self {
+        match error {
+            SshKeyError::Damaged => SshSignatureError::InvalidKey,
+            SshKeyError::UnsupportedType => SshSignatureError::UnsupportedKeyType,
+        }
+    }
 }
 
 impl fmt::Display for SshSignatureError {
@@ -71,25 +81,7 @@ pub fn format_fingerprint(key: &[u8]) -> String {
 /// # Errors
 /// [`SshSignatureError::InvalidKey`], [`SshSignatureError::UnsupportedKeyType`].
 pub fn check_key_type(key: &[u8]) -> Result<&'static str, SshSignatureError> {
-    let mut fields = SshReader(key);
-    let check_length = |key: Option<&[u8]>, length: usize| match key.is_some_and(|key| key.len() == length) {
-        true => Ok(()),
-        false => Err(SshSignatureError::InvalidKey),
-    };
-    match fields.read_string().ok_or(SshSignatureError::InvalidKey)? {
-        b"ssh-ed25519" => check_length(fields.read_last_string(), 32).map(|()| "ssh-ed25519"),
-        b"ecdsa-sha2-nistp256" => {
-            check_length(fields.read_ecdsa_point(b"nistp256"), 65).map(|()| "ecdsa-sha2-nistp256")
-        }
-        b"ecdsa-sha2-nistp384" => {
-            check_length(fields.read_ecdsa_point(b"nistp384"), 97).map(|()| "ecdsa-sha2-nistp384")
-        }
-        b"sk-ssh-ed25519@openssh.com" => {
-            check_length(fields.read_string(), 32)?;
-            fields.read_last_string().map(|_| "sk-ssh-ed25519@openssh.com").ok_or(SshSignatureError::InvalidKey)
-        }
-        _ => Err(SshSignatureError::UnsupportedKeyType),
-    }
+    Ok(SshPublicKey::parse(key)?.type_name())
 }
 
 /// Encodes strings in the ssh wire format.
@@ -103,53 +95,34 @@ pub fn encode_strings(parts: &[&[u8]]) -> Vec<u8> {
 /// # Errors
 /// [`SshSignatureError`].
 pub fn verify_signature(key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), SshSignatureError> {
-    let mut key = SshReader(key);
-    let key_type = key.read_string().ok_or(SshSignatureError::InvalidKey)?;
+    let key = SshPublicKey::parse(key)?;
     let mut fields = SshReader(signature);
     let signature_type = fields.read_string().ok_or(SshSignatureError::MalformedSignature)?;
     let value = fields.read_string().ok_or(SshSignatureError::MalformedSignature)?;
-    if signature_type != key_type {
+    let is_fido = matches!(key, SshPublicKey::FidoEd25519 { .. });
+    if signature_type != key.type_name().as_bytes() || !(is_fido || fields.0.is_empty()) {
         return Err(SshSignatureError::MalformedSignature);
     }
     let data = encode_signed_data(message);
-    match key_type {
-        b"ssh-ed25519" => {
-            let public_key = key.read_last_string().ok_or(SshSignatureError::InvalidKey)?;
-            fields.expect_end().ok_or(SshSignatureError::MalformedSignature)?;
-            verify_raw_signature(&ED25519, public_key, &data, value)
+    match key {
+        SshPublicKey::Ed25519(key) => verify_raw_signature(&ED25519, key, &data, value),
+        SshPublicKey::EcdsaP256(key) => {
+            let value = decode_ecdsa_signature::<32>(value).ok_or(SshSignatureError::MalformedSignature)?;
+            verify_raw_signature(&ECDSA_P256_SHA256_FIXED, key, &data, &value)
         }
-        b"ecdsa-sha2-nistp256" => {
-            fields.expect_end().ok_or(SshSignatureError::MalformedSignature)?;
-            let public_key = key.read_ecdsa_point(b"nistp256").ok_or(SshSignatureError::InvalidKey)?;
-            verify_raw_signature(
-                &ECDSA_P256_SHA256_FIXED,
-                public_key,
-                &data,
-                &decode_ecdsa_signature::<32>(value).ok_or(SshSignatureError::MalformedSignature)?,
-            )
+        SshPublicKey::EcdsaP384(key) => {
+            let value = decode_ecdsa_signature::<48>(value).ok_or(SshSignatureError::MalformedSignature)?;
+            verify_raw_signature(&ECDSA_P384_SHA384_FIXED, key, &data, &value)
         }
-        b"ecdsa-sha2-nistp384" => {
-            fields.expect_end().ok_or(SshSignatureError::MalformedSignature)?;
-            let public_key = key.read_ecdsa_point(b"nistp384").ok_or(SshSignatureError::InvalidKey)?;
-            verify_raw_signature(
-                &ECDSA_P384_SHA384_FIXED,
-                public_key,
-                &data,
-                &decode_ecdsa_signature::<48>(value).ok_or(SshSignatureError::MalformedSignature)?,
-            )
-        }
-        b"sk-ssh-ed25519@openssh.com" => {
-            let public_key = key.read_string().ok_or(SshSignatureError::InvalidKey)?;
-            let application = key.read_last_string().ok_or(SshSignatureError::InvalidKey)?;
+        SshPublicKey::FidoEd25519 { key, application } => {
             let flags_and_counter: [u8; 5] = fields.0.try_into().map_err(|_| SshSignatureError::MalformedSignature)?;
             if flags_and_counter[0] & USER_PRESENT == 0 {
                 return Err(SshSignatureError::UserNotPresent);
             }
             let sha256 = |bytes: &[u8]| digest::digest(&digest::SHA256, bytes);
             let signed_bytes = [sha256(application).as_ref(), &flags_and_counter, sha256(&data).as_ref()].concat();
-            verify_raw_signature(&ED25519, public_key, &signed_bytes, value)
+            verify_raw_signature(&ED25519, key, &signed_bytes, value)
         }
-        _ => Err(SshSignatureError::UnsupportedKeyType),
     }
 }
 

@@ -1,7 +1,6 @@
 //! The support bundle: a gzipped tar archive with what is needed to find a fault. It contains public records and
 //! what the machine reports about itself. No file that holds a key is opened, and all text is redacted.
 
-use std::io::Write;
 use std::time::Duration;
 
 use flate2::Compression;
@@ -9,8 +8,8 @@ use flate2::write::GzEncoder;
 use model::certificates::UnixSeconds;
 use model::exit::Exit;
 use model::paths;
+use protocol::admin::RequestError;
 use protocol::admin::redact::Redactor;
-use protocol::admin::{RequestError, tar};
 use serde_json::{Value, json};
 
 use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
@@ -58,7 +57,8 @@ pub fn write_bundle(
     now: UnixSeconds,
     sink: &mut dyn AnswerSink,
 ) -> Result<u8, AbortError> {
-    let mut bundle = BundleWriter { encoder: GzEncoder::new(Vec::new(), Compression::default()), sink, now };
+    let mut bundle =
+        BundleWriter { archive: tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default())), sink, now };
     for path in INCLUDED_FILES {
         match files::read_optional(&root.path(path)) {
             Ok(Some(contents)) => bundle.add_file(path.trim_start_matches('/'), contents)?,
@@ -113,7 +113,7 @@ pub fn write_bundle(
 }
 
 struct BundleWriter<'a> {
-    encoder: GzEncoder<Vec<u8>>,
+    archive: tar::Builder<GzEncoder<Vec<u8>>>,
     sink: &'a mut dyn AnswerSink,
     now: UnixSeconds,
 }
@@ -121,8 +121,17 @@ struct BundleWriter<'a> {
 impl BundleWriter<'_> {
     fn add_file(&mut self, name: &str, contents: Vec<u8>) -> Result<(), AbortError> {
         let text = redact_end(&contents, MAX_FILE_SIZE);
-        let entry = tar::encode_file(&format!("kubeboot/{name}"), &text, self.now);
-        self.write_compressed(&entry)?;
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o644);
+        header.set_mtime(self.now);
+        self.archive
+            .append_data(&mut header, format!("kubeboot/{name}"), text.as_slice())
+            .map_err(build_write_error)?;
+        let compressed = std::mem::take(self.archive.get_mut().get_mut());
+        if !compressed.is_empty() {
+            self.sink.write_part(&compressed)?;
+        }
         self.sink.keep_alive()
     }
 
@@ -134,15 +143,8 @@ impl BundleWriter<'_> {
         self.add_file(name, text.into_bytes())
     }
 
-    fn write_compressed(&mut self, bytes: &[u8]) -> Result<(), AbortError> {
-        self.encoder.write_all(bytes).map_err(build_write_error)?;
-        let ready = std::mem::take(self.encoder.get_mut());
-        if ready.is_empty() { Ok(()) } else { self.sink.write_part(&ready) }
-    }
-
-    fn finish(mut self) -> Result<u8, AbortError> {
-        self.write_compressed(&tar::encode_end())?;
-        let rest = self.encoder.finish().map_err(build_write_error)?;
+    fn finish(self) -> Result<u8, AbortError> {
+        let rest = self.archive.into_inner().and_then(GzEncoder::finish).map_err(build_write_error)?;
         self.sink.write_part(&rest)?;
         Ok(Exit::Success.code())
     }

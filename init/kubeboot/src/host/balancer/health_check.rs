@@ -20,7 +20,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::host::balancer::shared_state::{CheckSignals, SharedState};
-use crate::host::clock;
 use crate::host::tcp;
 
 /// Maximum length of a response, in bytes.

@@ -333,20 +333,14 @@ fn parse_prefix_length(text: &str) -> Option<u8> {
     if let Ok(length) = text.parse::<u8>() {
         return (length <= 128).then_some(length);
     }
-    let (bits, width) = match text.parse().ok()? {
-        IpAddr::V4(mask) => (u128::from(u32::from(mask)) << 96, 32),
-        IpAddr::V6(mask) => (u128::from(mask), 128),
-    };
-    let length = bits.leading_ones();
-    (bits.checked_shl(length).unwrap_or(0) == 0 && length <= width).then(|| u8::try_from(length).ok())?
+    ipnet::ip_mask_to_prefix(text.parse().ok()?).ok()
 }
 
 /// Returns whether an IPv4 address is the network address or the broadcast address.
 fn is_network_or_broadcast(ip: IpAddr, prefix: u8) -> bool {
     let IpAddr::V4(ip) = ip else { return false };
-    let Some(host_mask) = u32::MAX.checked_shr(prefix.into()).filter(|mask| *mask > 1) else { return false };
-    let host = u32::from(ip) & host_mask;
-    host == 0 || host == host_mask
+    // RFC 3021: a network of two addresses has neither.
+    prefix < 31 && ipnet::Ipv4Net::new(ip, prefix).is_ok_and(|block| ip == block.network() || ip == block.broadcast())
 }
 
 fn is_mac(text: &str) -> bool {

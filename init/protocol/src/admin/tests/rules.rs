@@ -14,7 +14,6 @@ use crate::admin::known_clusters::{
 use crate::admin::objects::{AdminObject, UserObject, list_admins, list_users};
 use crate::admin::redact::{Redactor, redact_line};
 use crate::admin::sample::public_line;
-use crate::admin::tar;
 use crate::admin::user::{UserBinding, UserRole, UserSpec};
 
 const NOW: u64 = 1_800_000_000;
@@ -256,23 +255,6 @@ fn private_key_is_redacted_wherever_the_stream_is_cut() {
         out.extend(redactor.finish());
         assert_eq!(String::from_utf8(out).unwrap(), "before\n[redacted]\n[redacted]\nafter\n", "{cut}");
     }
-}
-
-#[test]
-fn archive_has_valid_ustar_headers() {
-    let archive = [tar::encode_file("kubeboot/a", b"one\n", NOW), tar::encode_end().to_vec()].concat();
-    assert_eq!(archive.len(), 4 * 512);
-    let checksum: u32 = archive[..512]
-        .iter()
-        .enumerate()
-        .map(|(offset, byte)| if (148..156).contains(&offset) { 32 } else { u32::from(*byte) })
-        .sum();
-    assert_eq!(archive[148..154], *format!("{checksum:06o}").as_bytes());
-    assert_eq!(
-        (&archive[..10], &archive[124..135], &archive[512..516]),
-        (&b"kubeboot/a"[..], &b"00000000004"[..], &b"one\n"[..])
-    );
-    assert_eq!(tar::encode_file(&"x".repeat(200), b"", u64::MAX).len(), 512);
 }
 
 proptest! {

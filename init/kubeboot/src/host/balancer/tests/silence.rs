@@ -87,7 +87,7 @@ impl Drop for EstablishedCheck {
 }
 
 fn is_ready(outcome: &CheckOutcome) -> bool {
-    matches!(outcome, CheckOutcome::Finished(HealthCheckResult::Ready { .. }))
+    matches!(outcome, CheckOutcome::Finished(HealthCheckResult::Ready))
 }
 
 /// Waits until the other side has been silent for `threshold` (`wanted`), or has ended such a silence (`!wanted`).
