@@ -10,7 +10,6 @@ use image_builder::command::{capture_output, run_command};
 use image_builder::oci::build_image_archive;
 use image_builder::tar::TarWriter;
 use serde_json::json;
-use sha2::Digest;
 
 use crate::apt;
 

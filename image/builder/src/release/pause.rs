@@ -8,7 +8,6 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use model::kubernetes::PAUSE_IMAGE;
 use serde_json::json;
-use sha2::Digest as _;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, ensure_identical};
 use crate::oci::build_image_archive;

@@ -11,6 +11,7 @@ use crate::host::admin::output::Programs;
 use crate::host::clock;
 use crate::host::enrolment::control_plane::EnrolmentServer;
 use crate::host::enrolment::worker::{WorkerServer, build_admin_lookup};
+use crate::host::error::HostError;
 use crate::host::mesh::controller::MeshController;
 
 /// Time between attempts to start the server.
@@ -38,7 +39,7 @@ impl Agent<'_> {
     }
 
     /// Starts a control plane's server. It admits machines only after the API server has answered.
-    fn serve_as_control_plane(&mut self) -> Result<(), String> {
+    fn serve_as_control_plane(&mut self) -> Result<(), HostError> {
         let mesh = self.mesh.as_ref().map(MeshController::status_reader);
         let enrolment = Arc::new(EnrolmentServer::new(self.root, &self.this_node, self.api_client.clone(), mesh)?);
         enrolment.serve()?;
@@ -46,7 +47,7 @@ impl Agent<'_> {
         Ok(())
     }
 
-    fn serve_as_worker(&self) -> Result<(), String> {
+    fn serve_as_worker(&self) -> Result<(), HostError> {
         let admin_lookup =
             build_admin_lookup(self.root, &self.this_node, self.mesh.as_ref().map(MeshController::status_reader))?;
         WorkerServer::new(self.root, &self.this_node, Programs::default(), admin_lookup)?.serve()

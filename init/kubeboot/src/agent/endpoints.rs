@@ -7,6 +7,7 @@ use tracing::{info, warn};
 use crate::agent::schedule::AgentTask;
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::host::clock;
+use crate::host::error::HostError;
 use crate::host::kubernetes::api::ApiError;
 use crate::host::kubernetes::etcd::{self, MembershipReply};
 use crate::host::kubernetes::reconcile;
@@ -17,21 +18,21 @@ use crate::host::node::renewal;
 const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API servers";
 
 impl Agent<'_> {
-    pub(super) fn update_endpoints(&mut self) -> Result<(), String> {
+    pub(super) fn update_endpoints(&mut self) -> Result<(), HostError> {
         let answer = reconcile::fetch_api_servers(&self.api());
         match &answer {
             Err(ApiError::Unreachable { .. }) => self.look_up_endpoints(),
             _ => self.api_silent_since = None,
         }
         // An answer without addresses says nothing about where the API servers are, so the known addresses stay.
-        match answer.map_err(|error| error.to_string())? {
+        match answer? {
             Some(record) => self.save_endpoints(&record),
             None => Ok(()),
         }
     }
 
     /// Saves the addresses of the API servers. The balancer follows this file.
-    pub(super) fn save_endpoints(&self, record: &ApiEndpoints) -> Result<(), String> {
+    pub(super) fn save_endpoints(&self, record: &ApiEndpoints) -> Result<(), HostError> {
         if etcd::save_endpoints(self.root, record)? {
             info!("{}", record.to_sentence());
         }
@@ -59,7 +60,7 @@ impl Agent<'_> {
             },
             false => match renewal::refresh_api_endpoints(self.root, &self.this_node) {
                 Ok(()) => ENDPOINTS_RECEIVED.to_owned(),
-                Err(error) => error,
+                Err(error) => error.to_string(),
             },
         };
         // During an outage the result is the same each minute, so it is printed only when it changes.
@@ -99,14 +100,14 @@ impl Agent<'_> {
     }
 
     /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.
-    pub(super) fn publish_mesh_records(&mut self) -> Result<bool, String> {
+    pub(super) fn publish_mesh_records(&mut self) -> Result<bool, HostError> {
         let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
         let servers = reconcile::fetch_api_servers(&self.api());
         if let Some(mesh) = &mut self.mesh {
             // Removals are published even without the API servers.
             mesh.publish_records(servers.as_ref().ok().and_then(Option::as_ref), &*enrolment.config_maps())?;
         }
-        servers.map_err(|error| error.to_string())?;
+        servers?;
         Ok(true)
     }
 }

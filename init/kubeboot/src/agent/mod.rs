@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clock_watch::ClockWatch;
-use model::console_text::{self, LastMessage};
+use model::console_text::LastMessage;
 use model::exit::Exit;
 use model::kubernetes::addons;
 use model::timeline::{EventKind, StepOutcome};
@@ -29,6 +29,7 @@ use crate::boot::health;
 use crate::host::discovery::service::DuplicateClusterWarning;
 use crate::host::enrolment::control_plane::EnrolmentServer;
 use crate::host::enrolment::store::RenewableApiClient;
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::kubernetes::reconcile;
 use crate::host::machine::event_log::EventWriter;
@@ -64,9 +65,9 @@ pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
     let mut events = EventWriter::open(&root);
     let Err(error) = Agent::new(&root).and_then(|mut agent| agent.run(&mut events));
-    let fix = console_text::suggest_disk_fix(&error).map(|fix| format!(". Fix: {fix}")).unwrap_or_default();
+    let fix = error.root_cause().suggest_fix().map(|fix| format!(". Fix: {fix}")).unwrap_or_default();
     error!("{error}{fix}");
-    events.emit(EventKind::Error { command: "agent".to_owned(), message: error });
+    events.emit(EventKind::Error { command: "agent".to_owned(), message: error.to_string() });
     Exit::Failure
 }
 
@@ -92,9 +93,9 @@ struct Agent<'a> {
 }
 
 impl<'a> Agent<'a> {
-    fn new(root: &'a SystemRoot) -> Result<Self, String> {
+    fn new(root: &'a SystemRoot) -> Result<Self, HostError> {
         let this_node = ThisNode::load(root)?;
-        let api = this_node.api_client(root).map_err(|error| error.to_string())?;
+        let api = this_node.api_client(root)?;
         Ok(Agent {
             root,
             schedule: Schedule::new(this_node.is_control_plane()),
@@ -114,7 +115,7 @@ impl<'a> Agent<'a> {
         self.api_client.api()
     }
 
-    fn run(&mut self, events: &mut EventWriter) -> Result<Infallible, String> {
+    fn run(&mut self, events: &mut EventWriter) -> Result<Infallible, HostError> {
         self.start_mesh();
         // This comes before every step that may wait forever, because an admin who looks for a fault connects now.
         self.serve_admins();
@@ -135,9 +136,9 @@ impl<'a> Agent<'a> {
         self.run_loop(watch, events)
     }
 
-    fn run_loop(&mut self, mut watch: ClockWatch, events: &mut EventWriter) -> Result<Infallible, String> {
+    fn run_loop(&mut self, mut watch: ClockWatch, events: &mut EventWriter) -> Result<Infallible, HostError> {
         let changes = watches::start_watches(&self.api_client, self.this_node.is_control_plane())
-            .map_err(|error| format!("start a thread for a watch: {error}"))?;
+            .context("start a thread for a watch")?;
         self.schedule.set_next_run(AgentTask::Renewals, clock::monotonic() + FIRST_RENEWAL_DELAY);
         let mut backoff = wait::Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
         let (mut last_warning, mut logged_error) = (LastMessage::default(), LastMessage::default());
@@ -177,7 +178,7 @@ impl<'a> Agent<'a> {
     }
 
     /// Runs every task that is due. Returns the last error.
-    fn run_due_tasks(&mut self, events: &mut EventWriter) -> Result<(), String> {
+    fn run_due_tasks(&mut self, events: &mut EventWriter) -> Result<(), HostError> {
         let mut outcome = Ok(());
         for task in self.schedule.take_due_tasks(clock::monotonic()) {
             systemd::notify_watchdog();
@@ -193,24 +194,25 @@ impl<'a> Agent<'a> {
     }
 
     /// Runs a task. Returns false if it is not possible yet.
-    fn run_task(&mut self, task: AgentTask, events: &mut EventWriter) -> Result<bool, String> {
-        let to_message = |error: ApiError| error.to_string();
+    fn run_task(&mut self, task: AgentTask, events: &mut EventWriter) -> Result<bool, HostError> {
         match task {
-            AgentTask::AddOns => self.reconcile_add_ons(events).map_err(to_message),
+            AgentTask::AddOns => self.reconcile_add_ons(events).map_err(HostError::from),
             AgentTask::NodeCount => {
-                if reconcile::count_nodes_up_to_two(&self.api()).map_err(to_message)? != self.node_count {
+                if reconcile::count_nodes_up_to_two(&self.api())? != self.node_count {
                     self.schedule.trigger(&[AgentTask::AddOns]);
                 }
                 Ok(true)
             }
             AgentTask::NodeLabels => {
                 reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.settings)
-                    .map_err(to_message)
+                    .map_err(HostError::from)
             }
-            AgentTask::AdmissionPolicies => reconcile::ensure_policies(&self.api()).map(|()| true).map_err(to_message),
-            AgentTask::RemovedNodes => {
-                reconcile::deny_removed_nodes(&self.api(), clock::unix_seconds()).map(|()| true).map_err(to_message)
+            AgentTask::AdmissionPolicies => {
+                reconcile::ensure_policies(&self.api()).map(|()| true).map_err(HostError::from)
             }
+            AgentTask::RemovedNodes => reconcile::deny_removed_nodes(&self.api(), clock::unix_seconds())
+                .map(|()| true)
+                .map_err(HostError::from),
             AgentTask::ExpiredTokens => self.delete_expired_tokens(),
             AgentTask::Enrolment => self.open_enrolment(),
             AgentTask::Admins => self.record_admins(),
@@ -226,7 +228,7 @@ impl<'a> Agent<'a> {
 
     /// Prepares everything that enrolment needs, then admits machines to the cluster. Later runs restore what is
     /// missing.
-    fn open_enrolment(&mut self) -> Result<bool, String> {
+    fn open_enrolment(&mut self) -> Result<bool, HostError> {
         self.serve_admins();
         // `serve_admins` has logged why there is none.
         let Some(enrolment) = &self.enrolment else { return Ok(false) };
@@ -242,7 +244,7 @@ impl<'a> Agent<'a> {
     }
 
     /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.
-    fn delete_expired_tokens(&mut self) -> Result<bool, String> {
+    fn delete_expired_tokens(&mut self) -> Result<bool, HostError> {
         let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
         if let Some(next_expiry) = enrolment.store.delete_expired_tokens(clock::unix_seconds())? {
             let remaining = Duration::from_secs(next_expiry.saturating_sub(clock::unix_seconds()));
@@ -252,7 +254,7 @@ impl<'a> Agent<'a> {
     }
 
     /// Does nothing until enrolment is open, so that enrolment never waits for this task.
-    fn record_admins(&self) -> Result<bool, String> {
+    fn record_admins(&self) -> Result<bool, HostError> {
         match self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) {
             Some(enrolment) => enrolment.record_admins().map(|()| true),
             None => Ok(false),
@@ -277,7 +279,7 @@ impl<'a> Agent<'a> {
         Ok(true)
     }
 
-    fn renew_certificates(&mut self, events: &mut EventWriter) -> Result<bool, String> {
+    fn renew_certificates(&mut self, events: &mut EventWriter) -> Result<bool, HostError> {
         let renewed = renewal::renew_node_files(self.root, &self.this_node)?;
         for line in &renewed.messages {
             info!("{line}");
@@ -292,7 +294,7 @@ impl<'a> Agent<'a> {
         }
         if !renewed.messages.is_empty() {
             // The agent's own client certificate may be among the renewed ones.
-            self.api_client.set_api(Arc::new(self.this_node.api_client(self.root).map_err(|error| error.to_string())?));
+            self.api_client.set_api(Arc::new(self.this_node.api_client(self.root)?));
         }
         Ok(true)
     }

@@ -15,6 +15,7 @@ use crate::agent::{
     Agent, FIRST_RENEWAL_DELAY, MAX_RETRY_PAUSE, MAX_STARTUP_RETRY_PAUSE, MIN_RETRY_PAUSE, NODE_READY_TIMEOUT,
 };
 use crate::host::discovery::service;
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::ApiError;
 use crate::host::kubernetes::etcd::MembershipReply;
 use crate::host::kubernetes::{etcd, health_checks, reconcile};
@@ -46,7 +47,11 @@ impl Agent<'_> {
 
     /// On a control plane that joined: waits until its etcd member may vote, then starts the API server. The member
     /// gets its vote once it has all data of the others. An API server can't work with a member that has no vote.
-    pub(super) fn await_etcd_vote(&mut self, watch: &mut ClockWatch, events: &mut EventWriter) -> Result<(), String> {
+    pub(super) fn await_etcd_vote(
+        &mut self,
+        watch: &mut ClockWatch,
+        events: &mut EventWriter,
+    ) -> Result<(), HostError> {
         if self.this_node.settings.role == Some(Role::ControlPlane) && self.this_node.etcd_membership.is_none() {
             self.wait_for_reboot(watch, events);
         }
@@ -69,7 +74,7 @@ impl Agent<'_> {
                 }
                 etcd::PromotionOutcome::Removed => {
                     let removed = files::remove_file(&self.root.path(paths::ETCD_MEMBERSHIP));
-                    removed.map_err(|error| format!("can't remove {}: {error}", paths::ETCD_MEMBERSHIP))?;
+                    removed.context(format!("can't remove {}", paths::ETCD_MEMBERSHIP))?;
                     self.wait_for_reboot(watch, events);
                 }
             };
@@ -173,7 +178,7 @@ impl Agent<'_> {
     /// Starts the static pods that had to wait for the API server. If the machine was switched off, their
     /// predecessors still hold the leases for leader election. This gives the leases up, because there would be no
     /// leader until they expire.
-    pub(super) fn start_deferred_pods(&self) -> Result<(), String> {
+    pub(super) fn start_deferred_pods(&self) -> Result<(), HostError> {
         if !self.this_node.is_control_plane() {
             return Ok(());
         }
@@ -212,7 +217,7 @@ impl Agent<'_> {
 /// Returns this machine's etcd membership while it has no vote. It first renders the static pods for the recorded
 /// membership, because an agent that ended between writing the record and the manifests left old ones, which
 /// otherwise stay until the next boot. For a member without a vote there is no API server among these pods.
-fn resume_etcd_learner(root: &SystemRoot, this_node: &ThisNode) -> Result<Option<Membership>, String> {
+fn resume_etcd_learner(root: &SystemRoot, this_node: &ThisNode) -> Result<Option<Membership>, HostError> {
     let Some(membership) = &this_node.etcd_membership else { return Ok(None) };
     for path in renewal::render_api_server_pods(root, this_node)? {
         info!("{path} is rendered again: the previous agent ended before it rendered the file");

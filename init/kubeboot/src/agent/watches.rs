@@ -64,11 +64,7 @@ fn keep_watching(
     let report_change = || changes.send(tasks).map_or(ControlFlow::Break(()), ControlFlow::Continue);
     let watch = || {
         // A failed watch may miss changes, so its tasks run after each attempt. They also report an outage of the API.
-        let flow = api
-            .api()
-            .watch(target, report_change)
-            .inspect_err(|_| _ = report_change())
-            .map_err(|error| error.to_string())?;
+        let flow = api.api().watch(target, report_change).inspect_err(|_| _ = report_change())?;
         wait::sleep(RESTART_PAUSE);
         Ok(flow)
     };

@@ -23,6 +23,7 @@ use protocol::enrolment::message::ConnectionPurpose;
 
 use crate::boot::reporter::{BootReporter, CommandError};
 use crate::host::admin::admin_cache;
+use crate::host::error::HostError;
 use crate::host::kubernetes::etcd;
 use crate::host::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::host::machine::sources;
@@ -307,7 +308,11 @@ impl BootContext {
     ///
     /// # Errors
     /// The record of the etcd membership is damaged.
-    pub fn render_context<'a>(&'a self, root: &SystemRoot, cluster_id: &'a str) -> Result<RenderContext<'a>, String> {
+    pub fn render_context<'a>(
+        &'a self,
+        root: &SystemRoot,
+        cluster_id: &'a str,
+    ) -> Result<RenderContext<'a>, HostError> {
         Ok(RenderContext {
             settings: self.settings(),
             node: self.node(),

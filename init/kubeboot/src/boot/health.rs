@@ -17,6 +17,7 @@ use protocol::admin::{key_line, objects};
 use serde::Serialize;
 
 use crate::host::enrolment::store::{EnrolmentStore, RenewableApiClient};
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
@@ -59,7 +60,7 @@ pub fn run(_: &Args) -> Exit {
         Ok(()) => Exit::Success,
         Err(error) => {
             eprintln!("kubeboot: {error}");
-            events.emit(EventKind::Error { command: "health".to_owned(), message: error });
+            events.emit(EventKind::Error { command: "health".to_owned(), message: error.to_string() });
             Exit::Failure
         }
     }
@@ -67,9 +68,9 @@ pub fn run(_: &Args) -> Exit {
 
 /// Returns when every health check passes. There is no deadline: a machine that can't reach its cluster keeps waiting
 /// and says for what.
-fn wait_until_healthy(root: &SystemRoot, events: &mut EventWriter) -> Result<(), String> {
+fn wait_until_healthy(root: &SystemRoot, events: &mut EventWriter) -> Result<(), HostError> {
     let this_node = ThisNode::load(root)?;
-    let mut observer = HealthObserver::new(root, &this_node).map_err(|error| error.to_string())?;
+    let mut observer = HealthObserver::new(root, &this_node)?;
     let mut console = Console::open(root);
     let start = clock::monotonic();
     let mut previous: BTreeMap<String, HealthCheckResult> = BTreeMap::new();
@@ -162,12 +163,11 @@ fn find_boot_phase(check: &str) -> Option<&'static str> {
     }
 }
 
-fn write_health_file(root: &SystemRoot, checks: &[HealthCheckResult]) -> Result<(), String> {
+fn write_health_file(root: &SystemRoot, checks: &[HealthCheckResult]) -> Result<(), HostError> {
     let contents =
         HealthFile { ready: health::all_pass(checks), uptime_seconds: clock::monotonic().as_secs_f64(), checks };
-    let text = serde_json::to_vec_pretty(&contents).map_err(|error| error.to_string())?;
-    files::write_volatile(&root.path(paths::HEALTH), &text, 0o644)
-        .map_err(|error| format!("can't write {}: {error}", paths::HEALTH))
+    let text = serde_json::to_vec_pretty(&contents)?;
+    files::write_volatile(&root.path(paths::HEALTH), &text, 0o644).context(format!("can't write {}", paths::HEALTH))
 }
 
 /// Names the first failing health check and counts the others. Checks that did not run are named last.
@@ -244,9 +244,9 @@ fn print_join_command(root: &SystemRoot, this_node: &ThisNode, console: &mut Con
     {
         return;
     }
-    let token = this_node.api_client(root).map_err(|error| error.to_string()).and_then(|api| {
+    let token = this_node.api_client(root).map_err(HostError::from).and_then(|api| {
         let api = Arc::new(RenewableApiClient::new(Arc::new(api)));
-        api.ensure_namespace().map_err(|error| error.to_string())?;
+        api.ensure_namespace()?;
         EnrolmentStore::new(api).create_token_for_next_worker(
             &this_node.cluster.identity_public_key(),
             &this_node.node.name,

@@ -13,6 +13,7 @@ use model::settings::quote_input;
 use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
 
+use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, oci};
@@ -77,10 +78,10 @@ pub fn run(args: &Args) -> Exit {
 /// The outcome of an import and its description.
 type ImportSummary = (StepOutcome, String);
 
-fn import_pause_image(root: &SystemRoot) -> Result<ImportSummary, String> {
+fn import_pause_image(root: &SystemRoot) -> Result<ImportSummary, HostError> {
     let archive = root.path(paths::RELEASE_MOUNT).join("images/kubeboot.tar");
-    let images = oci::read_image_archive(&archive).map_err(|error| format!("{}: {error}", archive.display()))?.images;
-    let image = images.first().ok_or_else(|| format!("{} holds no image", archive.display()))?;
+    let images = oci::read_image_archive(&archive).map_err(HostError::unexpected).context(archive.display())?.images;
+    let image = images.first().ok_or_else(|| HostError::unexpected(format!("{} holds no image", archive.display())))?;
     if is_imported(root, image)? {
         return Ok((StepOutcome::Skipped, format!("{PAUSE_IMAGE} is already imported")));
     }
@@ -88,7 +89,7 @@ fn import_pause_image(root: &SystemRoot) -> Result<ImportSummary, String> {
     Ok((StepOutcome::Done, format!("import image {PAUSE_IMAGE}")))
 }
 
-fn import_volume(root: &SystemRoot) -> Result<ImportSummary, String> {
+fn import_volume(root: &SystemRoot) -> Result<ImportSummary, HostError> {
     let mut devices =
         [VOLUME_LABEL, FAT_VOLUME_LABEL].map(|label| root.path("/dev/disk/by-label").join(label)).into_iter();
     let Some(device) = devices.find(|device| files::exists(device)) else {
@@ -97,7 +98,7 @@ fn import_volume(root: &SystemRoot) -> Result<ImportSummary, String> {
     let target = root.path(VOLUME_MOUNT_POINT);
     files::create_directory(&target, 0o755)
         .and_then(|()| mounts::mount_untrusted(&device, &target, &ALLOWED_FILE_SYSTEMS))
-        .map_err(|error| format!("can't mount the volume labelled {VOLUME_LABEL}: {error}"))?;
+        .context(format!("can't mount the volume labelled {VOLUME_LABEL}"))?;
     let result = import_archives(root, &target).and_then(|summary| restore_pause_image(root).map(|()| summary));
     if let Err(error) = mounts::unmount(&target, false) {
         eprintln!("kubeboot: can't unmount {}: {error}", target.display());
@@ -105,9 +106,9 @@ fn import_volume(root: &SystemRoot) -> Result<ImportSummary, String> {
     result
 }
 
-fn import_archives(root: &SystemRoot, folder: &Path) -> Result<ImportSummary, String> {
+fn import_archives(root: &SystemRoot, folder: &Path) -> Result<ImportSummary, HostError> {
     let mut archives: Vec<PathBuf> = files::list_directory(folder)
-        .map_err(|error| format!("can't list the volume labelled {VOLUME_LABEL}: {error}"))?
+        .context(format!("can't list the volume labelled {VOLUME_LABEL}"))?
         .into_iter()
         .filter(|path| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("tar")))
         .collect();
@@ -134,30 +135,30 @@ fn import_archives(root: &SystemRoot, folder: &Path) -> Result<ImportSummary, St
             ),
         ))
     } else {
-        Err(format!(
+        Err(HostError::unexpected(format!(
             "imported {imported} of {} archives of the volume labelled {VOLUME_LABEL}. Not imported: {}. Fix: write \
              archives with `skopeo copy … oci-archive:NAME.tar:REGISTRY/IMAGE:TAG` or `ctr images export`",
             archives.len(),
             failed.join("; ")
-        ))
+        )))
     }
 }
 
 /// Restores the pause image if an import replaced it although its archive was validated: a device can return other
 /// bytes to containerd than it returned to kubeboot.
-fn restore_pause_image(root: &SystemRoot) -> Result<(), String> {
+fn restore_pause_image(root: &SystemRoot) -> Result<(), HostError> {
     match import_pause_image(root)? {
         (StepOutcome::Skipped, _) => Ok(()),
-        _ => Err(format!(
+        _ => Err(HostError::unexpected(format!(
             "the import replaced {PAUSE_IMAGE}, which is now restored. Fix: remove the volume labelled {VOLUME_LABEL}: \
              it changes while it is read"
-        )),
+        ))),
     }
 }
 
 /// Imports an archive. Returns false if containerd already has all its images by name and digest, pinned.
-fn import_archive(root: &SystemRoot, archive: &Path) -> Result<bool, String> {
-    let contents = oci::read_image_archive(archive).map_err(|error| error.to_string())?;
+fn import_archive(root: &SystemRoot, archive: &Path) -> Result<bool, HostError> {
+    let contents = oci::read_image_archive(archive).map_err(HostError::unexpected)?;
     validate_archive(&contents)?;
     let mut all_imported = true;
     for image in &contents.images {
@@ -170,18 +171,21 @@ fn import_archive(root: &SystemRoot, archive: &Path) -> Result<bool, String> {
 }
 
 /// Rejects an archive that has an image without a valid name, or that would replace one of kubeboot's own images.
-fn validate_archive(contents: &ArchiveContents) -> Result<(), String> {
+fn validate_archive(contents: &ArchiveContents) -> Result<(), HostError> {
     if contents.images.is_empty() {
-        return Err("found an archive without images, expected at least one".to_owned());
+        return Err(HostError::unexpected("found an archive without images, expected at least one"));
     }
     for image in contents.images.iter().chain(&contents.ignored_images) {
         match image.name.as_deref() {
-            None => return Err("found an image without a name, expected REGISTRY/IMAGE:TAG".to_owned()),
+            None => return Err(HostError::unexpected("found an image without a name, expected REGISTRY/IMAGE:TAG")),
             Some(name) if !name.bytes().all(|byte| byte.is_ascii_graphic()) || name.len() > MAX_NAME_LENGTH => {
-                return Err(format!("found an image named {}, expected REGISTRY/IMAGE:TAG", quote_input(name)));
+                return Err(HostError::unexpected(format!(
+                    "found an image named {}, expected REGISTRY/IMAGE:TAG",
+                    quote_input(name)
+                )));
             }
             Some(name) if name.starts_with(OWN_REGISTRY) => {
-                return Err(format!("{name} is kubeboot's own and is not replaced"));
+                return Err(HostError::unexpected(format!("{name} is kubeboot's own and is not replaced")));
             }
             Some(_) => {}
         }
@@ -191,7 +195,7 @@ fn validate_archive(contents: &ArchiveContents) -> Result<(), String> {
 
 /// Returns whether containerd has the image by name and digest, pinned. For an archive in Docker's format this is
 /// unknown, and the result is false.
-fn is_imported(root: &SystemRoot, image: &ArchivedImage) -> Result<bool, String> {
+fn is_imported(root: &SystemRoot, image: &ArchivedImage) -> Result<bool, HostError> {
     match (&image.name, &image.digest) {
         // If the blob is not stored, there is no need to start `ctr`.
         (Some(name), Some(digest)) if is_blob_stored(root, digest) => {
@@ -211,7 +215,7 @@ fn is_blob_stored(root: &SystemRoot, digest: &str) -> bool {
 }
 
 /// Returns the digest of the image that containerd has pinned under this name.
-fn query_pinned_digest(root: &SystemRoot, name: &str) -> Result<Option<String>, String> {
+fn query_pinned_digest(root: &SystemRoot, name: &str) -> Result<Option<String>, HostError> {
     let listing = run_ctr(root, &["images", "ls", &format!("name=={name}")], QUERY_TIMEOUT)?;
     Ok(parse_pinned_digest(&listing, name))
 }
@@ -226,16 +230,16 @@ fn parse_pinned_digest(listing: &str, name: &str) -> Option<String> {
     columns.get(2).map(ToString::to_string)
 }
 
-fn import_with_ctr(root: &SystemRoot, archive: &Path) -> Result<(), String> {
+fn import_with_ctr(root: &SystemRoot, archive: &Path) -> Result<(), HostError> {
     // Without --local, containerd's transfer service does the same work with more round trips.
     let archive = archive.display().to_string();
     run_ctr(root, &["images", "import", "--local", "--label", PINNED_LABEL, &archive], IMPORT_TIMEOUT).map(drop)
 }
 
-fn run_ctr(root: &SystemRoot, arguments: &[&str], limit: Duration) -> Result<String, String> {
+fn run_ctr(root: &SystemRoot, arguments: &[&str], limit: Duration) -> Result<String, HostError> {
     let program = root.path(paths::RELEASE_MOUNT).join("bin/ctr").display().to_string();
     let arguments = [&["--namespace", "k8s.io"], arguments].concat();
-    process::run_program(&program, &arguments, limit).map_err(|error| error.to_string())
+    process::run_program(&program, &arguments, limit).map_err(HostError::from)
 }
 
 #[cfg(test)]
@@ -268,10 +272,10 @@ mod tests {
         };
         let good = Some("example.org/app:1");
         assert_eq!(validate(&[good], &[good]), Ok(()));
-        assert!(validate(&[good, Some(PAUSE_IMAGE)], &[]).is_err_and(|error| error.contains(PAUSE_IMAGE)));
-        assert!(validate(&[good], &[Some(PAUSE_IMAGE)]).is_err_and(|error| error.contains(PAUSE_IMAGE)));
-        assert!(validate(&[None], &[]).is_err_and(|error| error.contains("without a name")));
-        assert!(validate(&[Some("a/b:1\u{1b}[2J")], &[]).is_err_and(|error| !error.contains('\u{1b}')));
+        assert!(validate(&[good, Some(PAUSE_IMAGE)], &[]).is_err_and(|error| error.to_string().contains(PAUSE_IMAGE)));
+        assert!(validate(&[good], &[Some(PAUSE_IMAGE)]).is_err_and(|error| error.to_string().contains(PAUSE_IMAGE)));
+        assert!(validate(&[None], &[]).is_err_and(|error| error.to_string().contains("without a name")));
+        assert!(validate(&[Some("a/b:1\u{1b}[2J")], &[]).is_err_and(|error| !error.to_string().contains('\u{1b}')));
         assert!(validate(&[], &[]).is_err());
     }
 

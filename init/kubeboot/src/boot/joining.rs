@@ -19,6 +19,7 @@ use crate::boot::{build_setup_error, read_cluster_record};
 use crate::host::enrolment_client::{
     EnrolmentClient, EnrolmentResult, describe_servers, list_known_servers, parse_servers,
 };
+use crate::host::error::HostError;
 use crate::host::kubernetes::etcd;
 use crate::host::kubernetes::etcd::{EtcdJoinError, MembershipReply};
 use crate::host::node::joined_node_files;
@@ -65,8 +66,7 @@ fn execute_steps(
 ) -> Result<(), CommandError> {
     let report_done =
         |step: &PlanStep, took: Duration| reporter.report_step(&step.to_string(), StepOutcome::Done, took);
-    joined_node_files::execute_steps(root, steps, granted, report_done)
-        .map_err(|error| build_setup_error(&error.to_string()))
+    joined_node_files::execute_steps(root, steps, granted, report_done).map_err(build_setup_error)
 }
 
 /// Repeats the request until a control plane grants what the plan needs. Each new reason for waiting is reported once.
@@ -78,7 +78,7 @@ fn request_admission(
     let start = clock::monotonic();
     let (credential, servers) = match &member.join_token {
         Some(token) => (Credential::Token(token.clone()), parse_servers(&member.settings.join)),
-        None => load_node_credential(root, member).map_err(|reason| build_setup_error(&reason))?,
+        None => load_node_credential(root, member).map_err(build_setup_error)?,
     };
     let names: Vec<String> = servers.iter().map(ToString::to_string).collect();
     let search_scope = if names.is_empty() {
@@ -87,8 +87,7 @@ fn request_admission(
         format!("at {}", names.join(", "))
     };
     systemd::notify_status(&format!("asking to be a node of the cluster {search_scope}"));
-    let client =
-        build_enrolment_client(root, member, credential, servers).map_err(|reason| build_setup_error(&reason))?;
+    let client = build_enrolment_client(root, member, credential, servers).map_err(build_setup_error)?;
     let rejected = |report: ErrorReport| CommandError { exit: Exit::Rejected, report };
     client
         .enrol(|report| {
@@ -108,7 +107,7 @@ fn request_admission(
 }
 
 /// Returns the credential of a returning node, and the control planes to ask.
-fn load_node_credential(root: &SystemRoot, member: &JoinedNode) -> Result<(Credential, Vec<ServerAddress>), String> {
+fn load_node_credential(root: &SystemRoot, member: &JoinedNode) -> Result<(Credential, Vec<ServerAddress>), HostError> {
     Ok((Credential::NodeKey(read_cluster_record(root)?), list_known_servers(root, &member.settings.join)))
 }
 
@@ -117,9 +116,9 @@ fn build_enrolment_client(
     member: &JoinedNode,
     credential: Credential,
     servers: Vec<ServerAddress>,
-) -> Result<EnrolmentClient, String> {
+) -> Result<EnrolmentClient, HostError> {
     let release = node::read_active_release(root)?.version.parse();
-    let release = release.map_err(|error: model::release::ReleaseVersionError| error.to_string())?;
+    let release = release.map_err(HostError::unexpected)?;
     EnrolmentClient::new(root, credential, &member.spec.node, release, servers, member.own_settings.clone())
 }
 
@@ -138,7 +137,7 @@ impl etcd::ControlPlanes for ReturningNode<'_> {
     fn check_membership(&self) -> MembershipReply {
         let client = load_node_credential(self.root, self.node)
             .and_then(|(credential, servers)| build_enrolment_client(self.root, self.node, credential, servers));
-        client.map_or_else(MembershipReply::Unavailable, EnrolmentClient::check_membership)
+        client.map_or_else(|error| MembershipReply::Unavailable(error.to_string()), EnrolmentClient::check_membership)
     }
 }
 
@@ -160,7 +159,7 @@ pub fn join_etcd(root: &SystemRoot, reporter: &mut BootReporter, member: &Joined
     });
     joined.map_err(|reason| match reason {
         EtcdJoinError::Removed(report) => CommandError { exit: Exit::Rejected, report },
-        EtcdJoinError::Failed(reason) => build_setup_error(&reason),
+        EtcdJoinError::Failed(error) => build_setup_error(error),
     })?;
     if took() >= MIN_REPORTED_DURATION {
         reporter.report_step("become a member of etcd", StepOutcome::Done, took());

@@ -17,7 +17,7 @@ use context::JoinedNode;
 pub use context::{
     AddressWait, BootContext, BootGoal, EffectiveConfig, check_role, describe_wrong_token, load_effective_config,
 };
-use model::console_text::{self, ErrorReport};
+use model::console_text::ErrorReport;
 use model::exit::Exit;
 use model::plan::joined_node_spec::NOT_JOINED_REASON;
 use model::plan::record::ClusterRecord;
@@ -28,6 +28,7 @@ use model::{kubernetes, paths};
 use protocol::discovery::{DiscoveredControlPlanes, DiscoveryKey, console_text as discovery_text};
 pub use reporter::{BootReporter, CommandError};
 
+use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, os, sources};
 use crate::host::node::node_files;
@@ -79,13 +80,12 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     if let Err(error) = os::set_host_name(name) {
         reporter.note(&format!("can't set the host name {name}: {error}"));
     }
-    let _lock = node_files::lock_node_files(root)
-        .map_err(|error| build_setup_error(&format!("lock the node's files: {error}")))?;
+    let _lock = node_files::lock_node_files(root).map_err(build_setup_error)?;
     if context.knows_cluster_settings() {
         // containerd and the local image need no certificate, so they start while certificates are created.
-        let render_context = context.render_context(root, "").map_err(|reason| build_setup_error(&reason))?;
+        let render_context = context.render_context(root, "").map_err(build_setup_error)?;
         node_files::write_rendered_files(root, &render_context, &kubernetes::render_runtime_files(&render_context))
-            .map_err(|error| build_setup_error(&error))?;
+            .map_err(build_setup_error)?;
         start_unit(reporter, "kubeboot-images.service");
     }
     execute_plan(root, reporter, &mut context)?;
@@ -128,7 +128,8 @@ fn configure_event_device(root: &SystemRoot, reporter: &mut BootReporter, device
 /// Mounts `/etc/kubernetes` from `/var`. The static pods' manifests get a tmpfs instead, so only those rendered at
 /// this boot run.
 fn mount_kubernetes_directories(root: &SystemRoot) -> Result<(), CommandError> {
-    let failed = |path: &str, error: std::io::Error| build_setup_error(&format!("mount {path}: {error}"));
+    let failed =
+        |path: &str, error: std::io::Error| build_setup_error(HostError::from(error).context(format!("mount {path}")));
     let (state, etc, manifests) =
         (root.path(paths::KUBERNETES_STATE), root.path(paths::KUBERNETES), root.path(paths::MANIFESTS));
     for (path, mode) in [(&root.path(paths::STATE), 0o700), (&state, 0o755), (&etc, 0o755)] {
@@ -249,8 +250,7 @@ fn execute_control_plane_steps(
     seed: Option<Seed>,
 ) -> Result<(), CommandError> {
     let report_done = |step: &PlanStep, took| reporter.report_step(&step.to_string(), StepOutcome::Done, took);
-    node_files::execute_steps(root, spec, steps, seed, report_done)
-        .map_err(|error| build_setup_error(&error.to_string()))
+    node_files::execute_steps(root, spec, steps, seed, report_done).map_err(build_setup_error)
 }
 
 /// Whether a step replaces or removes something that existed before. Those are reported separately.
@@ -266,11 +266,11 @@ fn render_kubernetes_files(
     context: &BootContext,
 ) -> Result<(), CommandError> {
     let start = clock::monotonic();
-    let cluster = read_cluster_record(root).map_err(|reason| build_setup_error(&reason))?;
-    let render_context = context.render_context(root, &cluster.id).map_err(|reason| build_setup_error(&reason))?;
+    let cluster = read_cluster_record(root).map_err(build_setup_error)?;
+    let render_context = context.render_context(root, &cluster.id).map_err(build_setup_error)?;
     let written =
         node_files::write_rendered_files(root, &render_context, &kubernetes::render_boot_files(&render_context))
-            .map_err(|error| build_setup_error(&error))?;
+            .map_err(build_setup_error)?;
     let took = clock::monotonic().saturating_sub(start);
     let release =
         node::read_active_release(root).map(|release| release.kubernetes).unwrap_or_else(|_| "unknown".to_owned());
@@ -279,22 +279,23 @@ fn render_kubernetes_files(
 }
 
 /// Reads the record of the cluster that this machine belongs to.
-fn read_cluster_record(root: &SystemRoot) -> Result<ClusterRecord, String> {
-    let failed = |reason: String| format!("read {}: {reason}", paths::CLUSTER_RECORD);
-    let record = files::read_optional(&root.path(paths::CLUSTER_RECORD)).map_err(|error| failed(error.to_string()))?;
-    ClusterRecord::parse(&record.unwrap_or_default()).map_err(failed)
+fn read_cluster_record(root: &SystemRoot) -> Result<ClusterRecord, HostError> {
+    let operation = format!("read {}", paths::CLUSTER_RECORD);
+    let record = files::read_optional(&root.path(paths::CLUSTER_RECORD)).context(&operation)?;
+    ClusterRecord::parse(&record.unwrap_or_default()).map_err(HostError::unexpected).context(operation)
 }
 
 /// Saves the settings for this boot's other commands (agent, health, status), which can't read every source. The log
 /// level is in a file of its own, because the balancer may not read the other settings.
 fn save_effective_settings(root: &SystemRoot, settings: &model::settings::Settings) -> Result<(), CommandError> {
-    let text = serde_json::to_vec_pretty(settings).map_err(|error| build_setup_error(&error.to_string()))?;
+    let text = serde_json::to_vec_pretty(settings).map_err(build_setup_error)?;
     let environment = format!("{}={}\n", paths::LOG_LEVEL_VARIABLE, settings.log_level.join(","));
     for (path, contents) in
         [(paths::EFFECTIVE_SETTINGS, text.as_slice()), (paths::SERVICE_ENVIRONMENT, environment.as_bytes())]
     {
         files::write_volatile(&root.path(path), contents, 0o600)
-            .map_err(|error| build_setup_error(&format!("write {path}: {error}")))?;
+            .context(format!("write {path}"))
+            .map_err(build_setup_error)?;
     }
     Ok(())
 }
@@ -306,14 +307,15 @@ fn start_unit(reporter: &mut BootReporter, unit: &str) {
 }
 
 /// Returns the error for a failure that may be temporary.
-pub fn build_setup_error(reason: &str) -> CommandError {
+pub fn build_setup_error(error: impl Into<HostError>) -> CommandError {
+    let error = error.into();
     CommandError {
         exit: Exit::Failure,
         report: ErrorReport {
             summary: "This machine could not be set up as a node".to_owned(),
-            reasons: vec![reason.to_owned()],
+            reasons: vec![error.to_string()],
             state: "The files on disk are unchanged; the next attempt continues from there.".to_owned(),
-            fix: vec![console_text::suggest_disk_fix(reason).unwrap_or("remove the cause.").to_owned()],
+            fix: vec![error.root_cause().suggest_fix().unwrap_or("remove the cause.").to_owned()],
         },
     }
 }

@@ -6,6 +6,7 @@
 use model::exit::Exit;
 use model::paths;
 
+use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};
 
@@ -25,15 +26,15 @@ pub fn run(_: &Args) -> Exit {
     }
 }
 
-fn check_os(root: &SystemRoot) -> Result<(), String> {
+fn check_os(root: &SystemRoot) -> Result<(), HostError> {
     let probe = root.path(PROBE_FILE);
     files::write_atomic(&probe, b"", 0o600)
         .and_then(|()| files::remove_file(&probe))
-        .map_err(|error| format!("{} is not writable: {error}. Fix: check the disk that holds /var", paths::STATE))?;
-    let unit = systemd::read_unit_properties(Some("kubeboot-slot.service"), &["ActiveState"])
-        .map_err(|error| error.to_string())?;
+        .context(format!("{} is not writable", paths::STATE))
+        .advise("Fix: check the disk that holds /var")?;
+    let unit = systemd::read_unit_properties(Some("kubeboot-slot.service"), &["ActiveState"])?;
     match unit.get("ActiveState").map(String::as_str) {
-        Some("failed") => Err("kubeboot-slot.service failed: no release could be mounted".to_owned()),
+        Some("failed") => Err(HostError::unexpected("kubeboot-slot.service failed: no release could be mounted")),
         _ => Ok(()),
     }
 }

@@ -57,7 +57,7 @@ fn plan_changes(root: &SystemRoot) -> Result<Option<PlannedChanges>, CommandErro
     let Some(role) = check_role(&config)? else { return Ok(None) };
     let context = BootContext::gather(root, &mut reporter, &config, role, AddressWait::None)?;
     let steps = context.plan_steps(root).map_err(|reason| CommandError::damaged(&reason))?;
-    let render_context = context.render_context(root, "").map_err(|reason| build_setup_error(&reason))?;
+    let render_context = context.render_context(root, "").map_err(build_setup_error)?;
     let steps = steps.into_iter().map(redact_step).collect();
     let files = kubernetes::render_boot_files(&render_context)
         .into_iter()

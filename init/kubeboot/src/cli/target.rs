@@ -141,7 +141,7 @@ fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandErro
     if matches!(files::read_optional(&root.path(paths::PINNED_SETTINGS)), Ok(None)) {
         return Err(build_error(Exit::NoRole, summary, "this machine is not a node", fix));
     }
-    let this_node = ThisNode::load(&root).map_err(|reason| failed(reason, fix))?;
+    let this_node = ThisNode::load(&root).map_err(|reason| failed(reason.to_string(), fix))?;
     if scope == RequestScope::Cluster && !this_node.is_control_plane() {
         return Err(failed("this machine is a worker".to_owned(), fix));
     }

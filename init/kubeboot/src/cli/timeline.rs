@@ -9,6 +9,7 @@ use model::timeline::{self, Span, SystemdTimes, UnitTimes};
 
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error};
+use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
 use crate::host::{files, node, systemd};
 
@@ -78,16 +79,16 @@ fn render_timeline(root: &SystemRoot, format: TimelineFormat, spans: &[Span]) ->
     }
 }
 
-fn gather_spans(root: &SystemRoot) -> Result<Vec<Span>, String> {
+fn gather_spans(root: &SystemRoot) -> Result<Vec<Span>, HostError> {
     let names = ["InitRDTimestampMonotonic", "UserspaceTimestampMonotonic", "FinishTimestampMonotonic"];
-    let manager = systemd::read_unit_properties(None, &names).map_err(|error| error.to_string())?;
+    let manager = systemd::read_unit_properties(None, &names)?;
     let manager = SystemdTimes {
         initrd: parse_seconds(&manager, names[0]),
         userspace: parse_seconds(&manager, names[1]),
         finish: parse_seconds(&manager, names[2]),
     };
     let names = ["Id", "InactiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic"];
-    let units = systemd::read_properties_of_units(&BOOT_UNITS, &names).map_err(|error| error.to_string())?;
+    let units = systemd::read_properties_of_units(&BOOT_UNITS, &names)?;
     let units: Vec<UnitTimes> = units
         .iter()
         .map(|unit| UnitTimes {
@@ -97,7 +98,7 @@ fn gather_spans(root: &SystemRoot) -> Result<Vec<Span>, String> {
         })
         .collect();
     let text = files::read_optional(&root.path(paths::EVENTS))
-        .map_err(|error| format!("can't read {}: {error}", paths::EVENTS))?
+        .context(format!("can't read {}", paths::EVENTS))?
         .unwrap_or_default();
     let (events, unknown) = timeline::parse_events(&String::from_utf8_lossy(&text));
     if unknown > 0 {

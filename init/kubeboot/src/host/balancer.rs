@@ -26,6 +26,7 @@ use tracing::{info, warn};
 use crate::host::balancer::health_check::{CheckOutcome, CheckTimeouts};
 use crate::host::balancer::shared_state::{CheckSignals, CheckTask, SharedState};
 use crate::host::balancer::watched_file::WatchedFile;
+use crate::host::error::HostError;
 use crate::host::runtime::build_runtime;
 use crate::host::{clock, random, systemd};
 
@@ -216,9 +217,8 @@ impl BalancerRuntime {
         }
         self.next_file_check = now + self.state.config.file_check_interval;
         if let Some(contents) = self.authority_file.read_if_changed() {
-            let tls_config = contents
-                .map_err(|error| error.to_string())
-                .and_then(|contents| health_check::build_tls_config(&contents));
+            let tls_config =
+                contents.map_err(HostError::from).and_then(|contents| health_check::build_tls_config(&contents));
             let tls_config = tls_config.inspect_err(|reason| warn!("no API server can be checked: {reason}"));
             self.state.lock().tls_config = tls_config.ok();
         }

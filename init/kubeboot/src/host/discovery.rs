@@ -21,6 +21,7 @@ use protocol::discovery::{
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 
+use crate::host::error::{Context, HostError};
 use crate::host::runtime::{build_runtime, sleep_until};
 use crate::host::{clock, random};
 
@@ -43,9 +44,9 @@ impl DiscoveryNetwork {
     /// Returns the network of the interface that has `address`.
     ///
     /// # Errors
-    /// No interface has the address; described in a message.
-    pub fn from_address(address: IpAddr) -> Result<Self, String> {
-        let entries = getifaddrs().map_err(|error| format!("can't list addresses: getifaddrs: {error}"))?;
+    /// No interface has the address.
+    pub fn from_address(address: IpAddr) -> Result<Self, HostError> {
+        let entries = getifaddrs().context("can't list addresses: getifaddrs")?;
         let has_address = |entry: &nix::ifaddrs::InterfaceAddress| {
             let socket_address = entry.address.as_ref();
             match address {
@@ -55,10 +56,12 @@ impl DiscoveryNetwork {
                 }
             }
         };
-        let interface =
-            entries.into_iter().find(has_address).ok_or_else(|| format!("no interface has the address {address}"))?;
+        let interface = entries
+            .into_iter()
+            .find(has_address)
+            .ok_or_else(|| HostError::unexpected(format!("no interface has the address {address}")))?;
         let index = if_nametoindex(interface.interface_name.as_str())
-            .map_err(|error| format!("the interface {} can't be found: {error}", interface.interface_name))?;
+            .context(format!("the interface {} can't be found", interface.interface_name))?;
         let ipv4 = match address {
             IpAddr::V4(ip) => Some((ip, SocketAddrV4::new(GROUP_IPV4, PORT))),
             IpAddr::V6(_) => None,
@@ -69,12 +72,12 @@ impl DiscoveryNetwork {
     /// Opens a socket for each IP version that this machine has, with the function for that version.
     ///
     /// # Errors
-    /// No socket could be opened; described in a message.
+    /// No socket could be opened.
     fn open_sockets<T>(
         &self,
         ipv4: impl Fn(Ipv4Addr, SocketAddrV4) -> io::Result<T>,
         ipv6: impl Fn(SocketAddrV6) -> io::Result<T>,
-    ) -> Result<Vec<T>, String> {
+    ) -> Result<Vec<T>, HostError> {
         let ipv4_result = self.ipv4.map(|(own_address, group)| (SocketAddr::from(group), ipv4(own_address, group)));
         let ipv6_result = self.ipv6.map(|group| (SocketAddr::from(group), ipv6(group)));
         let (mut sockets, mut errors) = (Vec::new(), Vec::new());
@@ -85,11 +88,15 @@ impl DiscoveryNetwork {
             }
         }
         // A machine without IPv6, or with IPv6 only, has one socket.
-        if sockets.is_empty() { Err(format!("no multicast: {}", errors.join("; "))) } else { Ok(sockets) }
+        if sockets.is_empty() {
+            Err(HostError::unexpected(format!("no multicast: {}", errors.join("; "))))
+        } else {
+            Ok(sockets)
+        }
     }
 
     /// Opens the sockets that receive other machines' queries.
-    fn open_query_sockets(&self) -> Result<DatagramSockets, String> {
+    fn open_query_sockets(&self) -> Result<DatagramSockets, HostError> {
         let sockets = self.open_sockets(
             |own_address, group| {
                 let socket = bind_socket(group)?;
@@ -173,8 +180,8 @@ impl DiscoveryClient {
     /// Opens the sockets.
     ///
     /// # Errors
-    /// This machine has no multicast; described in a message.
-    fn open(network: &DiscoveryNetwork) -> Result<Self, String> {
+    /// This machine has no multicast.
+    fn open(network: &DiscoveryNetwork) -> Result<Self, HostError> {
         let sockets = network.open_sockets(
             |own_address, group| {
                 // The kernel sends multicast through the interface that has the socket's address.
@@ -195,8 +202,8 @@ impl DiscoveryClient {
     /// Sends a new query from each socket. Answers to earlier queries can't be decrypted any more.
     ///
     /// # Errors
-    /// No query could be sent; described in a message.
-    async fn send_queries(&mut self, key: &DiscoveryKey) -> Result<(), String> {
+    /// No query could be sent.
+    async fn send_queries(&mut self, key: &DiscoveryKey) -> Result<(), HostError> {
         self.queries = self.groups.iter().map(|_| DiscoveryQuery::new(key, random::generate_bytes())).collect();
         let mut errors = Vec::new();
         for (socket, (group, query)) in self.groups.iter().zip(&self.queries).enumerate() {
@@ -204,7 +211,11 @@ impl DiscoveryClient {
                 errors.push(format!("{group}: {error}"));
             }
         }
-        if errors.len() < self.groups.len() { Ok(()) } else { Err(format!("send a query: {}", errors.join("; "))) }
+        if errors.len() < self.groups.len() {
+            Ok(())
+        } else {
+            Err(HostError::unexpected(format!("send a query: {}", errors.join("; "))))
+        }
     }
 
     /// Passes each answer to the last queries to `handle`, until the monotonic clock shows `end`.
@@ -228,12 +239,12 @@ impl DiscoveryClient {
 /// Searches the network of `address` for control planes that know this key, until `limit` has passed.
 ///
 /// # Errors
-/// This machine has no multicast; described in a message.
+/// This machine has no multicast.
 pub fn discover_control_planes(
     address: IpAddr,
     key: &DiscoveryKey,
     limit: Duration,
-) -> Result<DiscoveredControlPlanes, String> {
+) -> Result<DiscoveredControlPlanes, HostError> {
     discover_on_network(&DiscoveryNetwork::from_address(address)?, key, limit)
 }
 
@@ -241,8 +252,8 @@ fn discover_on_network(
     network: &DiscoveryNetwork,
     key: &DiscoveryKey,
     limit: Duration,
-) -> Result<DiscoveredControlPlanes, String> {
-    let runtime = build_runtime().map_err(|error| format!("watch discovery's sockets: {error}"))?;
+) -> Result<DiscoveredControlPlanes, HostError> {
+    let runtime = build_runtime().context("watch discovery's sockets")?;
     runtime.block_on(async {
         let mut client = DiscoveryClient::open(network)?;
         let mut discovered = DiscoveredControlPlanes::default();

@@ -8,6 +8,7 @@ pub mod discovery;
 pub mod enrolment;
 pub mod enrolment_client;
 pub mod environment;
+pub mod error;
 pub mod files;
 pub mod framing;
 pub mod http;

@@ -19,6 +19,7 @@ use model::settings::{KubeProxyMode, NetworkBackend, Role, Settings};
 use model::slots::ActiveRelease;
 use serde::de::DeserializeOwned;
 
+use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::kubernetes::etcd;
@@ -50,7 +51,7 @@ impl ThisNode {
     ///
     /// # Errors
     /// The file that is missing or damaged.
-    pub fn load(root: &SystemRoot) -> Result<Self, String> {
+    pub fn load(root: &SystemRoot) -> Result<Self, HostError> {
         let pinned =
             PinnedSettings::parse(&String::from_utf8_lossy(&read_required_file(root, paths::PINNED_SETTINGS)?))
                 .map_err(|reason| describe_damage(paths::PINNED_SETTINGS, &reason))?;
@@ -126,8 +127,10 @@ pub fn find_damaged_record(root: &SystemRoot) -> Option<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let check_record =
         |path: &str, parse: &dyn Fn(&[u8]) -> Result<(), String>| match files::read_optional(&root.path(path)) {
-            Ok(Some(bytes)) => parse(&bytes).err().map(|reason| describe_damage(path, &reason)),
-            Ok(None) if is_node => Some(describe_damage(path, "it is missing, and this machine was set up as a node")),
+            Ok(Some(bytes)) => parse(&bytes).err().map(|reason| describe_damage(path, &reason).to_string()),
+            Ok(None) if is_node => {
+                Some(describe_damage(path, "it is missing, and this machine was set up as a node").to_string())
+            }
             Ok(None) => None,
             Err(error) => Some(format!("can't read {path}: {error}")),
         };
@@ -140,22 +143,22 @@ pub fn find_damaged_record(root: &SystemRoot) -> Option<String> {
 ///
 /// # Errors
 /// The file is missing or damaged.
-pub fn read_active_release(root: &SystemRoot) -> Result<ActiveRelease, String> {
+pub fn read_active_release(root: &SystemRoot) -> Result<ActiveRelease, HostError> {
     read_json(root, paths::ACTIVE_RELEASE)
 }
 
-fn read_json<T: DeserializeOwned>(root: &SystemRoot, path: &str) -> Result<T, String> {
+fn read_json<T: DeserializeOwned>(root: &SystemRoot, path: &str) -> Result<T, HostError> {
     serde_json::from_slice(&read_required_file(root, path)?).map_err(|error| describe_damage(path, &error.to_string()))
 }
 
-fn read_required_file(root: &SystemRoot, path: &str) -> Result<Vec<u8>, String> {
+fn read_required_file(root: &SystemRoot, path: &str) -> Result<Vec<u8>, HostError> {
     match files::read_optional(&root.path(path)) {
         Ok(Some(bytes)) => Ok(bytes),
-        Ok(None) => Err(format!("{path} does not exist: this machine is not a node yet")),
-        Err(error) => Err(format!("can't read {path}: {error}")),
+        Ok(None) => Err(HostError::unexpected(format!("{path} does not exist: this machine is not a node yet"))),
+        Err(error) => Err(error).context(format!("can't read {path}")),
     }
 }
 
-fn describe_damage(path: &str, reason: &str) -> String {
-    format!("{path} is damaged: {reason}")
+fn describe_damage(path: &str, reason: &str) -> HostError {
+    HostError::unexpected(reason).context(format!("{path} is damaged"))
 }

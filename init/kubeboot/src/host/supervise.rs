@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use model::console_text::LastMessage;
 
+use crate::host::error::HostError;
 use crate::host::wait;
 
 /// First pause before a restart. Each further pause is twice as long.
@@ -15,7 +16,7 @@ const MAX_RESTART_PAUSE: Duration = Duration::from_secs(15);
 
 /// Calls `run` until it returns [`ControlFlow::Break`], with a growing pause after errors and panics. `log` gets the
 /// reason for a restart, but a lasting one only once.
-pub fn run_with_restarts(mut run: impl FnMut() -> Result<ControlFlow<()>, String>, log: impl Fn(&str)) {
+pub fn run_with_restarts(mut run: impl FnMut() -> Result<ControlFlow<()>, HostError>, log: impl Fn(&str)) {
     let mut backoff = wait::Backoff::new(MIN_RESTART_PAUSE, MAX_RESTART_PAUSE);
     let mut last_reason = LastMessage::default();
     loop {
@@ -25,7 +26,7 @@ pub fn run_with_restarts(mut run: impl FnMut() -> Result<ControlFlow<()>, String
                 backoff.reset();
                 continue;
             }
-            Ok(Err(reason)) => reason,
+            Ok(Err(error)) => error.to_string(),
             // The panic handler has printed the location already.
             Err(_) => "a bug in kubeboot".to_owned(),
         };

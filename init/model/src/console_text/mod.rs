@@ -118,24 +118,6 @@ pub fn format_note(text: &str, colors: ColorMode) -> String {
     format!("{} {}", colors.apply(TextStyle::Note, "[note]"), replace_control_characters(text))
 }
 
-/// Returns the fix if the reason of an error is a problem with the disk. Recognizes it by the operating system's
-/// message.
-pub fn suggest_disk_fix(reason: &str) -> Option<&'static str> {
-    // `std::io::Error` prints the error number (errno(3)) like this.
-    let has_error = |number: u8| reason.contains(&format!("(os error {number})"));
-    let (is_full, is_over_quota) = (has_error(28), has_error(122));
-    let (is_read_only, is_faulty) = (has_error(30), has_error(5));
-    if is_full || is_over_quota {
-        Some("make room on /var: a larger disk, or delete what is not needed")
-    } else if is_read_only {
-        Some("restart the machine: /var became read-only, as it does after a fault of its disk")
-    } else if is_faulty {
-        Some("replace the disk: it reports input/output errors")
-    } else {
-        None
-    }
-}
-
 /// Whether two texts differ at most in their numbers. A new time, size or count is not worth another message.
 pub fn equal_except_numbers(left: &str, right: &str) -> bool {
     fn split_at_numbers(text: &str) -> impl Iterator<Item = &str> {

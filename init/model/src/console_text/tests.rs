@@ -15,19 +15,6 @@ fn last_message_differs_only_when_it_changes() {
 }
 
 #[test]
-fn disk_errors_have_a_suggested_fix() {
-    let fix = |number: i32| {
-        let reason = format!("write /var/lib/kubeboot/etcd.json: {}", std::io::Error::from_raw_os_error(number));
-        suggest_disk_fix(&reason).map(|fix| fix.split(':').next().unwrap_or_default().to_owned())
-    };
-    let [full, read_only, faulty] = [28, 30, 5].map(fix);
-    assert_eq!(full.as_deref(), Some("make room on /var"));
-    assert_eq!(read_only.as_deref(), Some("restart the machine"));
-    assert_eq!(faulty.as_deref(), Some("replace the disk"));
-    assert_eq!(fix(2), None);
-}
-
-#[test]
 fn steps_are_formatted_with_outcome_and_duration() {
     let lines = [
         format_step(StepOutcome::Done, "etcd's certificate authority", Duration::from_micros(4200), ColorMode::Plain),

@@ -59,7 +59,8 @@ fn locate_device(initrd: &SystemRoot, partition: &Partition) -> PathBuf {
 /// created.
 fn find_partition(initrd: &SystemRoot, real: &SystemRoot) -> Result<Partition, VarError> {
     let search = || {
-        let disks = host_disk::find_disks_of_mount(initrd, &real.path("/")).map_err(VarError::UnreadableDisk)?;
+        let disks = host_disk::find_disks_of_mount(initrd, &real.path("/"))
+            .map_err(|error| VarError::UnreadableDisk(error.to_string()))?;
         disk::find_var_partition(&disks).cloned()
     };
     let result = wait::wait_until("the partition for /var", PARTITION_TIMEOUT, POLL_INTERVAL, || match search() {

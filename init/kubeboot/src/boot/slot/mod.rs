@@ -21,6 +21,7 @@ use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
 use table::SlotTableFile;
 
+use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, release_mount, releases};
@@ -55,15 +56,14 @@ pub fn run(_: &Args) -> Exit {
         }
         Err(error) => {
             eprintln!("kubeboot: {error}");
-            EventWriter::open(&root).emit(EventKind::Error { command: "slot".to_owned(), message: error });
+            EventWriter::open(&root).emit(EventKind::Error { command: "slot".to_owned(), message: error.to_string() });
             Exit::Failure
         }
     }
 }
 
-fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<ActiveRelease, String> {
-    files::create_directory(&root.path(paths::RUN), 0o755)
-        .map_err(|error| format!("can't make {}: {error}", paths::RUN))?;
+fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<ActiveRelease, HostError> {
+    files::create_directory(&root.path(paths::RUN), 0o755).context(format!("can't make {}", paths::RUN))?;
     let boot = count_boot(root);
     let keys = releases::load_release_keys(root)?;
     let os_level = releases::read_os_level(root)?;
@@ -89,9 +89,9 @@ fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<Active
                 activator.raise_lowest_release(location, release.manifest.lowest_allowed);
                 let skipped = skipped.iter().map(describe_skipped).collect();
                 let active = build_active_release(location, reason, &release, boot, skipped);
-                let text = serde_json::to_vec_pretty(&active).map_err(|error| error.to_string())?;
+                let text = serde_json::to_vec_pretty(&active)?;
                 files::write_volatile(&root.path(paths::ACTIVE_RELEASE), &text, 0o644)
-                    .map_err(|error| format!("can't write {}: {error}", paths::ACTIVE_RELEASE))?;
+                    .context(format!("can't write {}", paths::ACTIVE_RELEASE))?;
                 return Ok(active);
             }
             Err(error) => {
@@ -101,7 +101,7 @@ fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<Active
             }
         }
     }
-    Err(explain_no_usable_release(&skipped))
+    Err(HostError::unexpected(explain_no_usable_release(&skipped)))
 }
 
 /// Tries one release after the other until one is mounted.
@@ -131,7 +131,9 @@ impl ReleaseActivator<'_> {
             return Err(UnusableReleaseError::NotAllowed(rejection));
         }
         if let Some(slot) = trial.filter(|slot| location == ReleaseLocation::Slot(*slot)) {
-            self.table.apply_transition(slot, SlotTransition::CountTry).map_err(UnusableReleaseError::TryNotCounted)?;
+            self.table
+                .apply_transition(slot, SlotTransition::CountTry)
+                .map_err(|error| UnusableReleaseError::TryNotCounted(error.to_string()))?;
         }
         (self.mount)(location, &file, &release.manifest.verity)?;
         Ok(release)

@@ -4,6 +4,7 @@ use model::paths;
 use model::release::{ReleaseKeys, ReleaseVersion};
 use model::slots::{self, Slot, SlotTableError, SlotTransition, Slots};
 
+use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::machine::releases;
 use crate::host::root::SystemRoot;
@@ -50,14 +51,14 @@ impl<'a> SlotTableFile<'a> {
     }
 
     /// Applies a transition on disk and then in memory. If the file can't be written, neither changes.
-    pub(super) fn apply_transition(&mut self, slot: Slot, transition: SlotTransition) -> Result<(), String> {
+    pub(super) fn apply_transition(&mut self, slot: Slot, transition: SlotTransition) -> Result<(), HostError> {
         let mut changed = self.slots.clone();
-        changed.apply(slot, transition).map_err(|error| error.to_string())?;
+        changed.apply(slot, transition).map_err(HostError::unexpected)?;
         self.save(changed)
     }
 
     /// Raises the lowest allowed release on disk and then in memory. Writes nothing if it is already that high.
-    pub(super) fn raise_lowest_release(&mut self, lowest_allowed: ReleaseVersion) -> Result<(), String> {
+    pub(super) fn raise_lowest_release(&mut self, lowest_allowed: ReleaseVersion) -> Result<(), HostError> {
         let mut changed = self.slots.clone();
         if !self.is_readable || !changed.raise_lowest_allowed(lowest_allowed) {
             return Ok(());
@@ -65,15 +66,10 @@ impl<'a> SlotTableFile<'a> {
         self.save(changed)
     }
 
-    fn save(&mut self, changed: Slots) -> Result<(), String> {
-        files::write_atomic(&self.root.path(paths::SLOTS), &slots::serialize_slots(&changed), 0o644).map_err(
-            |error| {
-                format!(
-                    "can't write {}: {error}. Fix: free space on /var, or check the disk that holds it",
-                    paths::SLOTS
-                )
-            },
-        )?;
+    fn save(&mut self, changed: Slots) -> Result<(), HostError> {
+        files::write_atomic(&self.root.path(paths::SLOTS), &slots::serialize_slots(&changed), 0o644)
+            .context(format!("can't write {}", paths::SLOTS))
+            .advise("Fix: free space on /var, or check the disk that holds it")?;
         self.slots = changed;
         Ok(())
     }

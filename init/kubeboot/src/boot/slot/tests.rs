@@ -8,6 +8,7 @@ use model::slots::{SlotContent, SlotState, Slots};
 use sha2::{Digest as _, Sha256};
 
 use crate::boot::slot::*;
+use crate::host::error::HostError;
 
 struct TestMachine {
     _folder: tempfile::TempDir,
@@ -113,7 +114,7 @@ impl TestMachine {
     }
 
     /// Runs one boot, and returns its result and the releases that it tried to mount.
-    fn boot(&self, mount: FakeMount) -> (Result<ActiveRelease, String>, Vec<ReleaseLocation>) {
+    fn boot(&self, mount: FakeMount) -> (Result<ActiveRelease, HostError>, Vec<ReleaseLocation>) {
         let mut attempted = Vec::new();
         let active = activate_release(&self.root, &mut |location, path, _| {
             attempted.push(location);
@@ -230,7 +231,7 @@ fn release_that_this_image_cannot_run_keeps_its_tries() {
                 error: ErrorKind::Other.into(),
             })
         });
-        assert!(error.0.unwrap_err().contains(reason), "{reason}");
+        assert!(error.0.unwrap_err().to_string().contains(reason), "{reason}");
     }
 }
 
@@ -276,7 +277,7 @@ fn factory_release_below_the_lowest_release_is_not_mounted() {
     let (active, attempted) = machine.boot(mount_successfully);
     assert_eq!(attempted, []);
     let error = active.unwrap_err();
-    assert!(error.contains("Fix: boot an image whose factory release is 1.37.0-0 or later"), "{error}");
+    assert!(error.to_string().contains("Fix: boot an image whose factory release is 1.37.0-0 or later"), "{error}");
     assert!(!files::exists(&machine.root.path(paths::ACTIVE_RELEASE)));
 }
 
@@ -330,7 +331,7 @@ fn damaged_table_is_kept_and_limits_the_factory_release() {
         );
         too_old.write_file(paths::SLOTS, table);
         let (active, attempted) = too_old.boot(mount_successfully);
-        assert!(active.unwrap_err().contains("1.37.0-0") && attempted.is_empty());
+        assert!(active.unwrap_err().to_string().contains("1.37.0-0") && attempted.is_empty());
         let allowed = TestMachine::new(&build_release("1.36.3", "1.36.0-0"));
         allowed.write_file(
             &format!("{}/{}.release", paths::RELEASES, "a".repeat(64)),

@@ -162,7 +162,7 @@ fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
     if readable && files::exists(&root.path(paths::PINNED_SETTINGS)) {
         match ThisNode::load(root) {
             Ok(this_node) => add_node_status(root, &this_node, with_settings, &mut status),
-            Err(error) => status.problems.push(error),
+            Err(error) => status.problems.push(error.to_string()),
         }
     }
     status

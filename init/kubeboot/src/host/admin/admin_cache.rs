@@ -12,6 +12,7 @@ use protocol::admin::objects::AdminObject;
 use protocol::enrolment::ssh;
 use tracing::warn;
 
+use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::root::SystemRoot;
 
@@ -27,8 +28,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn update_cache(
     root: &SystemRoot,
     admins: &[AdminObject],
-    query: impl FnOnce() -> Result<Vec<AdminObject>, String>,
-) -> Result<(), String> {
+    query: impl FnOnce() -> Result<Vec<AdminObject>, HostError>,
+) -> Result<(), HostError> {
     update_cache_within(LOCK_TIMEOUT, root, admins, query)
 }
 
@@ -36,13 +37,14 @@ fn update_cache_within(
     lock_timeout: Duration,
     root: &SystemRoot,
     admins: &[AdminObject],
-    query: impl FnOnce() -> Result<Vec<AdminObject>, String>,
-) -> Result<(), String> {
-    let describe = |reason: String| format!("{reason}. The previous list stays; the next query updates it");
-    let failed = |file: &str, error: std::io::Error| describe(format!("can't write {file}: {error}"));
+    query: impl FnOnce() -> Result<Vec<AdminObject>, HostError>,
+) -> Result<(), HostError> {
+    let describe = |error: HostError| error.advise("The previous list stays; the next query updates it");
+    let failed =
+        |file: &str, error: std::io::Error| describe(HostError::from(error).context(format!("can't write {file}")));
     let has_contents = |file: &str, text: &str| {
         let contents = files::read_optional(&root.path(file)).map_err(|error| failed(file, error))?;
-        Ok::<_, String>(contents.unwrap_or_default() == text.as_bytes())
+        Ok::<_, HostError>(contents.unwrap_or_default() == text.as_bytes())
     };
     let (removed, listed) = render_files(admins);
     if has_contents(paths::REMOVED_ADMINS, &removed)? && has_contents(paths::LISTED_ADMINS, &listed)? {
@@ -75,7 +77,7 @@ fn render_files(admins: &[AdminObject]) -> (String, String) {
 ///
 /// # Errors
 /// A file can't be read, so nobody can tell.
-pub fn is_admin(root: &SystemRoot, settings: &Settings, key: &[u8]) -> Result<bool, String> {
+pub fn is_admin(root: &SystemRoot, settings: &Settings, key: &[u8]) -> Result<bool, HostError> {
     let listed = read_file(root, paths::LISTED_ADMINS)?;
     let matches = |line: &str| AdminKeyLine::parse(line).is_ok_and(|line| line.key == key);
     let is_listed = collect_settings_keys(settings).iter().any(|line| matches(line)) || listed.lines().any(matches);
@@ -86,15 +88,15 @@ pub fn is_admin(root: &SystemRoot, settings: &Settings, key: &[u8]) -> Result<bo
 ///
 /// # Errors
 /// The file can't be read.
-pub fn is_removed(root: &SystemRoot, key: &[u8]) -> Result<bool, String> {
+pub fn is_removed(root: &SystemRoot, key: &[u8]) -> Result<bool, HostError> {
     let fingerprint = ssh::format_fingerprint(key);
     Ok(read_file(root, paths::REMOVED_ADMINS)?.lines().any(|removed| removed == fingerprint))
 }
 
-fn read_file(root: &SystemRoot, file: &str) -> Result<String, String> {
+fn read_file(root: &SystemRoot, file: &str) -> Result<String, HostError> {
     match files::read_optional(&root.path(file)) {
         Ok(contents) => Ok(String::from_utf8_lossy(&contents.unwrap_or_default()).into_owned()),
-        Err(error) => Err(format!("can't read {file}: {error}")),
+        Err(error) => Err(error).context(format!("can't read {file}")),
     }
 }
 
@@ -149,8 +151,9 @@ mod tests {
         assert_eq!(read_removed_admins(&root), render_files(&after).0);
         update_cache(&root, &after, || panic!("the cache is up to date already")).unwrap();
         assert!(
-            update_cache(&root, &before, || Err("no API server answers".into()))
+            update_cache(&root, &before, || Err(HostError::unexpected("no API server answers")))
                 .unwrap_err()
+                .to_string()
                 .contains("previous list stays")
         );
         assert_eq!(read_removed_admins(&root), render_files(&after).0);
@@ -164,7 +167,7 @@ mod tests {
         let result =
             update_cache_within(lock_timeout, &root, &[admin_object(ADA, false)], || panic!("not without the lock"));
         let reason = result.unwrap_err();
-        assert!(reason.contains("another process holds its lock"), "{reason}");
+        assert!(reason.to_string().contains("another process holds its lock"), "{reason}");
         assert_eq!(read_removed_admins(&root), "");
     }
 

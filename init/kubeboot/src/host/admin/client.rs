@@ -183,8 +183,9 @@ fn connect_with_key(
             Err(ChannelError::Closed | ChannelError::Failed(_)) => handshake.handle(&AdminEvent::Closed),
         };
         if let AdminStep::Sign(message_to_sign) = &step {
-            let signature =
-                identity.sign(message_to_sign).map_err(|reason| failed(reason, "see ssh-add -l.", Retry::NextKey))?;
+            let signature = identity
+                .sign(message_to_sign)
+                .map_err(|reason| failed(reason.to_string(), "see ssh-add -l.", Retry::NextKey))?;
             step = handshake.handle(&AdminEvent::Signed(&signature));
         }
         match step {

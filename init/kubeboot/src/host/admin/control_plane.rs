@@ -26,6 +26,7 @@ use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Pe
 use crate::host::admin::store::{AccountStore, ClusterApi, find_user_bindings};
 use crate::host::enrolment::issue;
 use crate::host::enrolment::store::{ConfigMapApi, EnrolmentStore, RenewableApiClient};
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::node_removal::{ClusterNodeRemoval, NodeRemoval, RemovalLookup};
 use crate::host::mesh::MeshStatusReader;
 use crate::host::node::ThisNode;
@@ -50,7 +51,7 @@ pub struct ControlPlaneAdmin {
     permits: Permits,
 }
 
-fn make_removal_lookup(root: SystemRoot) -> impl Fn(&str) -> Result<Box<dyn NodeRemoval>, String> {
+fn make_removal_lookup(root: SystemRoot) -> impl Fn(&str) -> Result<Box<dyn NodeRemoval>, HostError> {
     move |name| Ok(Box::new(ClusterNodeRemoval::load(&root, name)?))
 }
 
@@ -107,7 +108,7 @@ impl ControlPlaneAdmin {
     ///
     /// # Errors
     /// The API does not answer. The previous list stays.
-    pub fn refresh_admins(&self) -> Result<(), String> {
+    pub fn refresh_admins(&self) -> Result<(), HostError> {
         self.recorded_admins.query_admins().map(drop)
     }
 
@@ -116,12 +117,12 @@ impl ControlPlaneAdmin {
     ///
     /// # Errors
     /// The first admin that can't be recorded. Those recorded before stay.
-    pub fn record_settings_admins(&self, now: UnixSeconds) -> Result<(), String> {
+    pub fn record_settings_admins(&self, now: UnixSeconds) -> Result<(), HostError> {
         let recorded_by = format!("the settings of {}", self.this_node.node.name);
         let from_settings = self.current_admins()?.into_iter().filter(|(_, entry)| entry.from == FROM_SETTINGS);
         for (line, AdminListEntry { fingerprint, .. }) in from_settings {
             let added = self.accounts.add_admin_if_unknown(&line, &recorded_by, now);
-            if added.map_err(|reason| format!("admin {fingerprint} of the settings could not be recorded: {reason}"))? {
+            if added.context(format!("admin {fingerprint} of the settings could not be recorded"))? {
                 info!("admin {fingerprint} of this machine's settings is now recorded for the whole cluster");
                 // If this fails, the next query finds the new admin.
                 let _ = self.refresh_admins();
@@ -133,7 +134,7 @@ impl ControlPlaneAdmin {
 
 impl AdminService for ControlPlaneAdmin {
     /// While the API does not answer, the last known list decides, whether this process or an earlier one read it.
-    fn is_admin(&self, key: &[u8]) -> Result<bool, String> {
+    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError> {
         self.recorded_admins.is_admin(&self.this_node.settings, key)
     }
 
@@ -150,7 +151,7 @@ impl AdminService for ControlPlaneAdmin {
     ) -> Result<u8, AbortError> {
         request.validate()?;
         let summary = request.failure_summary();
-        let failed = |reason: String| RequestError::new(Exit::Failure, summary, reason, STATUS_HINT);
+        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
         let invalid_request =
             |reason: String| RequestError::new(Exit::BadInput, summary, reason, "report this as a bug.");
         // For requests about the machine alone, the last known list of admins is enough. But issued credentials can't
@@ -174,7 +175,7 @@ impl AdminService for ControlPlaneAdmin {
                 self.handle_token_request(caller, request, now, sink)
             }
             AdminRequest::AdminAdd { key } => {
-                let line = AdminKeyLine::parse(key).map_err(failed)?;
+                let line = AdminKeyLine::parse(key).map_err(HostError::unexpected).map_err(failed)?;
                 let admins = self.current_admins().map_err(failed)?;
                 let added = !admins.iter().any(|(admin, _)| admin.key == line.key)
                     && self.accounts.set_admin(&line, true, &caller.name, now).map_err(failed)?;
@@ -208,7 +209,9 @@ impl AdminService for ControlPlaneAdmin {
             | AdminRequest::SupportBundle {}
             | AdminRequest::Members {} => {
                 let result = self.machine.handle_request(request, Some(&*self.cluster_api), now, sink);
-                result.unwrap_or_else(|| Err(failed("a bug in kubeboot: the request is not handled".to_owned()).into()))
+                result.unwrap_or_else(|| {
+                    Err(failed(HostError::unexpected("a bug in kubeboot: the request is not handled")).into())
+                })
             }
             AdminRequest::NodeFreeName { name } => match self.store.free_name(name).map_err(failed)? {
                 true => output::write_json(sink, &json!({"freed": name})),
@@ -220,8 +223,8 @@ impl AdminService for ControlPlaneAdmin {
                 }
             },
             AdminRequest::NodeRemove { name, drain_timeout } => {
-                let node_removal =
-                    (self.removal_lookup)(name).map_err(|reason| removal::build_removal_error(name, &reason))?;
+                let node_removal = (self.removal_lookup)(name)
+                    .map_err(|reason| removal::build_removal_error(name, &reason.to_string()))?;
                 removal::remove_node(
                     &*node_removal,
                     drain_timeout.map(Duration::from_secs),
@@ -234,7 +237,7 @@ impl AdminService for ControlPlaneAdmin {
 }
 
 impl ControlPlaneAdmin {
-    fn current_admins(&self) -> Result<Vec<(AdminKeyLine, AdminListEntry)>, String> {
+    fn current_admins(&self) -> Result<Vec<(AdminKeyLine, AdminListEntry)>, HostError> {
         Ok(list_admins(&collect_settings_keys(&self.this_node.settings), &self.recorded_admins.query_admins()?))
     }
 
@@ -247,11 +250,14 @@ impl ControlPlaneAdmin {
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
         let summary = request.failure_summary();
-        let failed = |reason: String| RequestError::new(Exit::Failure, summary, reason, STATUS_HINT);
+        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
         match request {
             AdminRequest::TokenCreate { role, key, ttl, uses } => {
-                let public_key =
-                    key.0.as_slice().try_into().map_err(|_| failed("its key does not have 32 bytes".to_owned()))?;
+                let public_key = key
+                    .0
+                    .as_slice()
+                    .try_into()
+                    .map_err(|_| failed(HostError::unexpected("its key does not have 32 bytes")))?;
                 let origin = TokenOrigin::Created { by: caller.name.clone() };
                 let expires_at = now.saturating_add(*ttl);
                 let record = TokenRecord { role: *role, public_key, expires_at, uses_left: *uses, origin };
@@ -285,7 +291,7 @@ impl ControlPlaneAdmin {
                     }
                 }
             }
-            _ => Err(failed("a bug in kubeboot: the request is not about tokens".to_owned()).into()),
+            _ => Err(failed(HostError::unexpected("a bug in kubeboot: the request is not about tokens")).into()),
         }
     }
 
@@ -300,7 +306,7 @@ impl ControlPlaneAdmin {
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
         let summary = "No admin was removed";
-        let failed = |reason: String| RequestError::new(Exit::Failure, summary, reason, STATUS_HINT);
+        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
         let matches_key = |line: &AdminKeyLine| {
             line.fingerprint() == key.trim() || AdminKeyLine::parse(key).is_ok_and(|parsed| parsed.key == line.key)
         };
@@ -346,7 +352,7 @@ impl ControlPlaneAdmin {
         public_key: &[u8],
         now: UnixSeconds,
         notes: Vec<String>,
-    ) -> Result<IssuedCertificate, String> {
+    ) -> Result<IssuedCertificate, HostError> {
         let servers = self.list_api_servers()?;
         Ok(IssuedCertificate {
             user: request.common_name.clone(),
@@ -360,7 +366,7 @@ impl ControlPlaneAdmin {
 
     /// Lists the API servers of all control planes: first those that serve now, then recorded ones that are just
     /// starting or switched off.
-    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, String> {
+    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
         let mut servers = self.cluster_api.list_api_servers()?;
         let enrolled = self.store.list_nodes(&mut Vec::new())?.into_iter().filter(|node| node.enrolled);
         let control_planes = enrolled.filter(|node| node.record.role == NodeRole::ControlPlane);
@@ -388,7 +394,7 @@ impl ControlPlaneAdmin {
         let name = &user.name;
         let failed = |state: &str| {
             let state = state.to_owned();
-            move |reason: String| {
+            move |reason: HostError| {
                 RequestError::new(Exit::Failure, "No user was created", reason, STATUS_HINT).with_state(&state)
             }
         };
@@ -425,7 +431,7 @@ impl ControlPlaneAdmin {
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
         let summary = "No user was revoked";
-        let failed = |reason: String| RequestError::new(Exit::Failure, summary, reason, STATUS_HINT);
+        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
         let user = self.accounts.get_user(name).map_err(failed)?;
         let bindings = find_user_bindings(&*self.cluster_api, name).map_err(failed)?;
         if user.is_none() && bindings.is_empty() {

@@ -6,16 +6,19 @@ use std::path::{Path, PathBuf};
 use model::token::SECRET_LENGTH;
 use protocol::admin::known_clusters::KnownClusters;
 
+use crate::host::error::{Context, HostError};
 use crate::host::files;
 
 /// Returns the path of the file.
 ///
 /// # Errors
 /// Neither `XDG_CONFIG_HOME` nor `HOME` is set.
-pub fn locate_file() -> Result<PathBuf, String> {
+pub fn locate_file() -> Result<PathBuf, HostError> {
     let read_path = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let folder = read_path("XDG_CONFIG_HOME").or_else(|| read_path("HOME").map(|home| home.join(".config")));
-    let folder = folder.ok_or("neither XDG_CONFIG_HOME nor HOME is set, so known clusters can't be saved")?;
+    let folder = folder.ok_or_else(|| {
+        HostError::unexpected("neither XDG_CONFIG_HOME nor HOME is set, so known clusters can't be saved")
+    })?;
     Ok(folder.join("kubeboot/known_clusters"))
 }
 
@@ -23,10 +26,9 @@ pub fn locate_file() -> Result<PathBuf, String> {
 ///
 /// # Errors
 /// The file can't be read, or is damaged.
-pub fn load_clusters(path: &Path) -> Result<KnownClusters, String> {
-    let failed = |reason: String| format!("{}: {reason}", path.display());
-    let bytes = files::read_optional(path).map_err(|error| failed(error.to_string()))?.unwrap_or_default();
-    KnownClusters::parse(&String::from_utf8_lossy(&bytes)).map_err(failed)
+pub fn load_clusters(path: &Path) -> Result<KnownClusters, HostError> {
+    let bytes = files::read_optional(path).context(path.display())?.unwrap_or_default();
+    KnownClusters::parse(&String::from_utf8_lossy(&bytes)).map_err(HostError::unexpected).context(path.display())
 }
 
 /// Remembers which cluster has proven itself at an address. Returns true if that is new.
@@ -38,12 +40,12 @@ pub fn remember_cluster(
     host: &str,
     cluster: &str,
     fingerprint: [u8; SECRET_LENGTH],
-) -> Result<bool, String> {
+) -> Result<bool, HostError> {
     let mut known = load_clusters(path)?;
     if !known.insert(host, cluster, fingerprint) {
         return Ok(false);
     }
-    let failed = |error: std::io::Error| format!("{} can't be written: {error}", path.display());
+    let failed = |error: std::io::Error| HostError::from(error).context(format!("{} can't be written", path.display()));
     std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
     files::write_atomic(path, known.text().as_bytes(), 0o600).map_err(failed)?;
     Ok(true)

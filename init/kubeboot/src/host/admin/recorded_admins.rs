@@ -15,6 +15,7 @@ use crate::host::admin::admin_cache;
 use crate::host::admin::store::AccountStore;
 use crate::host::clock;
 use crate::host::enrolment::store::ConfigMapApi;
+use crate::host::error::HostError;
 use crate::host::mesh::MeshStatusReader;
 use crate::host::root::SystemRoot;
 
@@ -66,7 +67,7 @@ impl RecordedAdmins {
     ///
     /// # Errors
     /// The API does not answer. The previous list stays.
-    pub fn query_admins(&self) -> Result<Vec<AdminObject>, String> {
+    pub fn query_admins(&self) -> Result<Vec<AdminObject>, HostError> {
         let query = self.started_queries.fetch_add(1, Ordering::AcqRel) + 1;
         let admins = self.accounts.list_admins()?;
         let mut latest = self.lock_latest();
@@ -86,7 +87,7 @@ impl RecordedAdmins {
     ///
     /// # Errors
     /// The API does not answer, and the cache on disk can't be read.
-    pub fn is_admin(&self, settings: &Settings, key: &[u8]) -> Result<bool, String> {
+    pub fn is_admin(&self, settings: &Settings, key: &[u8]) -> Result<bool, HostError> {
         let is_listed = |admins: &[AdminObject]| {
             list_admins(&collect_settings_keys(settings), admins).iter().any(|(line, _)| line.key == key)
         };
@@ -124,7 +125,7 @@ impl RecordedAdmins {
 
     /// Decides by the cache of earlier processes and by the mesh. A key that either of them knows as removed is
     /// rejected, because nobody can tell which of them is newer.
-    fn is_admin_offline(&self, settings: &Settings, key: &[u8]) -> Result<bool, String> {
+    fn is_admin_offline(&self, settings: &Settings, key: &[u8]) -> Result<bool, HostError> {
         let is_cached = admin_cache::is_admin(&self.root, settings, key)?;
         Ok(match self.mesh_admins() {
             Some(known) if known.keys.has_removed(key) => false,
@@ -160,9 +161,9 @@ mod tests {
     struct FakeApi(AtomicBool);
 
     impl ConfigMapApi for FakeApi {
-        fn send_request(&self, _: &ApiRequest) -> Result<ApiResponse, String> {
+        fn send_request(&self, _: &ApiRequest) -> Result<ApiResponse, HostError> {
             if self.0.load(Ordering::Acquire) {
-                Err("no API server answers".into())
+                Err(HostError::unexpected("no API server answers"))
             } else {
                 Ok(ApiResponse::List(Vec::new()))
             }

@@ -54,7 +54,7 @@ pub fn remove_node(
             }
             Err(RemovalStepError::Aborted(AbortError::OutputClosed)) => return Err(AbortError::OutputClosed),
             Err(RemovalStepError::Failed(reason)) => {
-                return Err(build_removal_error(&facts.name, &reason).with_state(state()).into());
+                return Err(build_removal_error(&facts.name, &reason.to_string()).with_state(state()).into());
             }
         }
         completed.push(step.completion_message());

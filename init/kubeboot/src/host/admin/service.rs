@@ -11,6 +11,7 @@ use protocol::admin::{AdminRequest, MAX_CONCURRENT_REQUESTS, RequestError};
 use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
 use crate::host::admin::store::ClusterApi;
 use crate::host::admin::support_bundle;
+use crate::host::error::HostError;
 use crate::host::mesh::members_socket;
 use crate::host::process;
 use crate::host::root::SystemRoot;
@@ -33,7 +34,7 @@ pub trait AdminService: Send + Sync {
     ///
     /// # Errors
     /// This node can't know at the moment.
-    fn is_admin(&self, key: &[u8]) -> Result<bool, String>;
+    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError>;
 
     /// Takes a permit to handle a request, or returns `None` if too many requests are running.
     fn acquire_permit(&self) -> Option<Permit<'_>>;

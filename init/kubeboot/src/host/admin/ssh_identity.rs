@@ -13,6 +13,8 @@ use protocol::admin::ssh_agent;
 use protocol::enrolment::ssh::{self, SshSignatureError};
 use zeroize::Zeroizing;
 
+use crate::host::error::{Context, HostError};
+
 /// Timeout of ssh-agent. It may have to ask the user, or wait for the user to touch a hardware token.
 const SSH_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of keys offered to a control plane, as for ssh logins.
@@ -68,12 +70,12 @@ impl SshIdentity {
     ///
     /// # Errors
     /// ssh-agent does not sign.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, HostError> {
         match self {
             SshIdentity::File(key) => Ok(key.sign(message)),
             SshIdentity::Agent { socket, public_key } => {
                 let answer = SshAgent::connect(socket)?.request(&ssh_agent::request_signature(public_key, message))?;
-                ssh_agent::parse_signature(&answer).map_err(|reason| format!("{}: {reason}", self.fingerprint()))
+                ssh_agent::parse_signature(&answer).map_err(HostError::unexpected).context(self.fingerprint())
             }
         }
     }
@@ -85,7 +87,7 @@ impl SshKeySources {
     ///
     /// # Errors
     /// There is no usable key.
-    pub fn load_identities(&self) -> Result<Vec<SshIdentity>, String> {
+    pub fn load_identities(&self) -> Result<Vec<SshIdentity>, HostError> {
         if let Some(file) = &self.identity_file {
             return self.load_identity_file(file).map(|key| vec![key]);
         }
@@ -113,47 +115,50 @@ impl SshKeySources {
                 identities.extend(new_keys);
                 identities.truncate(MAX_KEYS);
             }
-            Err(error) => reasons.push(error),
+            Err(error) => reasons.push(error.to_string()),
         }
-        if identities.is_empty() { Err(reasons.join("; ")) } else { Ok(identities) }
+        if identities.is_empty() { Err(HostError::unexpected(reasons.join("; "))) } else { Ok(identities) }
     }
 
     /// Loads the key in a file. If the file has a public key, or a private key with a passphrase, ssh-agent has to
     /// hold the private key.
-    fn load_identity_file(&self, file: &Path) -> Result<SshIdentity, String> {
+    fn load_identity_file(&self, file: &Path) -> Result<SshIdentity, HostError> {
         let name = file.display();
-        let text = read_key_file(file).map_err(|error| format!("{name}: {error}"))?;
-        let text = text.ok_or_else(|| format!("{name} does not exist"))?;
+        let text = read_key_file(file).context(&name)?;
+        let text = text.ok_or_else(|| HostError::unexpected(format!("{name} does not exist")))?;
         let public_key = match SshPrivateKey::parse(&text) {
             Ok(key) => return Ok(SshIdentity::File(key)),
             Err(KeyFileError::Encrypted(public_key) | KeyFileError::UnsupportedType(public_key)) => public_key,
-            Err(KeyFileError::UnknownFormat) => {
-                parse_public_key(&text).map_err(|reason| format!("{name}: {reason}"))?
-            }
+            Err(KeyFileError::UnknownFormat) => parse_public_key(&text).context(&name)?,
         };
         // ssh-agent may hold this key and sign with it, but no node would accept the signature.
         if let Err(error) = ssh::check_key_type(&public_key) {
-            return Err(format!("{name}: {}", describe_unsupported_key(&public_key, error)));
+            return Err(HostError::unexpected(format!("{name}: {}", describe_unsupported_key(&public_key, error))));
         }
         match self.list_agent_keys() {
             Ok((socket, agent_keys)) if agent_keys.contains(&public_key) => {
                 Ok(SshIdentity::Agent { socket, public_key })
             }
-            Ok(_) => Err(format!("{name}: ssh-agent does not hold this key; add it with: ssh-add {name}")),
-            Err(error) => Err(format!("{name} can't be used without ssh-agent: {error}")),
+            Ok(_) => Err(HostError::unexpected(format!(
+                "{name}: ssh-agent does not hold this key; add it with: ssh-add {name}"
+            ))),
+            Err(error) => Err(error).context(format!("{name} can't be used without ssh-agent")),
         }
     }
 
     /// Returns ssh-agent's socket and its public keys.
-    fn list_agent_keys(&self) -> Result<(PathBuf, Vec<Vec<u8>>), String> {
-        let socket = self.agent_socket.clone().ok_or("there is no ssh-agent: SSH_AUTH_SOCK is not set")?;
+    fn list_agent_keys(&self) -> Result<(PathBuf, Vec<Vec<u8>>), HostError> {
+        let socket = self
+            .agent_socket
+            .clone()
+            .ok_or_else(|| HostError::unexpected("there is no ssh-agent: SSH_AUTH_SOCK is not set"))?;
         let answer = SshAgent::connect(&socket)?.request(&ssh_agent::request_identities())?;
-        Ok((socket, ssh_agent::parse_identities(&answer).map_err(|reason| reason.to_string())?))
+        Ok((socket, ssh_agent::parse_identities(&answer).map_err(HostError::unexpected)?))
     }
 }
 
 /// Parses the public key in a file that has no private key in OpenSSH's format.
-fn parse_public_key(text: &str) -> Result<Vec<u8>, String> {
+fn parse_public_key(text: &str) -> Result<Vec<u8>, HostError> {
     const UNSUPPORTED_FORMATS: [(&str, &str); 4] = [
         ("BEGIN OPENSSH PRIVATE KEY", "a damaged one, or several"),
         ("PuTTY-User-Key-File", "a key in PuTTY's format; export it as an OpenSSH key with PuTTYgen"),
@@ -162,7 +167,7 @@ fn parse_public_key(text: &str) -> Result<Vec<u8>, String> {
     ];
     let first = text.trim_start().lines().next().unwrap_or_default();
     if let Some((_, description)) = UNSUPPORTED_FORMATS.iter().find(|(marker, _)| first.contains(marker)) {
-        return Err(format!("expected an ssh key in OpenSSH's format, found {description}"));
+        return Err(HostError::unexpected(format!("expected an ssh key in OpenSSH's format, found {description}")));
     }
     let key = match split_key_lines(text)[..] {
         [line] => {
@@ -170,9 +175,9 @@ fn parse_public_key(text: &str) -> Result<Vec<u8>, String> {
             STANDARD.decode(encoded).ok().filter(|key| ssh::SshReader(key).read_string().is_some())
         }
         [] => None,
-        ref lines => return Err(format!("expected one ssh key, found {}", lines.len())),
+        ref lines => return Err(HostError::unexpected(format!("expected one ssh key, found {}", lines.len()))),
     };
-    key.ok_or_else(|| "expected an ssh key, private or public, found something else".to_owned())
+    key.ok_or_else(|| HostError::unexpected("expected an ssh key, private or public, found something else"))
 }
 
 /// Explains why a key can't administer a cluster.
@@ -205,26 +210,28 @@ fn read_key_file(path: &Path) -> std::io::Result<Option<Zeroizing<String>>> {
 struct SshAgent(UnixStream);
 
 impl SshAgent {
-    fn connect(socket: &Path) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("ssh-agent at {}: {error}", socket.display());
+    fn connect(socket: &Path) -> Result<Self, HostError> {
+        let failed =
+            |error: std::io::Error| HostError::from(error).context(format!("ssh-agent at {}", socket.display()));
         let stream = UnixStream::connect(socket).map_err(failed)?;
         stream.set_read_timeout(Some(SSH_AGENT_TIMEOUT)).map_err(failed)?;
         stream.set_write_timeout(Some(SSH_AGENT_TIMEOUT)).map_err(failed)?;
         Ok(SshAgent(stream))
     }
 
-    fn request(mut self, message: &[u8]) -> Result<Vec<u8>, String> {
-        let failed = |error: std::io::Error| format!("ssh-agent does not answer: {error}");
-        let length = u32::try_from(message.len()).map_err(|_| "the message is too long for ssh-agent".to_owned())?;
+    fn request(mut self, message: &[u8]) -> Result<Vec<u8>, HostError> {
+        let failed = |error: std::io::Error| HostError::from(error).context("ssh-agent does not answer");
+        let length =
+            u32::try_from(message.len()).map_err(|_| HostError::unexpected("the message is too long for ssh-agent"))?;
         self.0.write_all(&[&length.to_be_bytes(), message].concat()).map_err(failed)?;
         let mut length = [0; 4];
         self.0.read_exact(&mut length).map_err(failed)?;
         let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         if length > ssh_agent::MAX_MESSAGE_LENGTH {
-            return Err(format!(
+            return Err(HostError::unexpected(format!(
                 "ssh-agent's answer has {length} bytes, expected at most {}",
                 ssh_agent::MAX_MESSAGE_LENGTH
-            ));
+            )));
         }
         let mut answer = vec![0; length];
         self.0.read_exact(&mut answer).map_err(failed)?;

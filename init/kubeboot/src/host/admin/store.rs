@@ -14,6 +14,7 @@ use serde_json::Value;
 use tracing::warn;
 
 use crate::host::enrolment::store::{ConfigMapApi, RenewableApiClient};
+use crate::host::error::HostError;
 use crate::host::kubernetes::reconcile;
 
 /// Maximum number of attempts to change an object while others change it too.
@@ -25,54 +26,54 @@ pub trait ClusterApi: Send + Sync {
     ///
     /// # Errors
     /// The call fails.
-    fn list_bindings(&self) -> Result<[Value; 2], String>;
+    fn list_bindings(&self) -> Result<[Value; 2], HostError>;
     /// Creates or updates an object by server-side apply.
     ///
     /// # Errors
     /// The call fails.
-    fn apply(&self, object: &Value) -> Result<(), String>;
+    fn apply(&self, object: &Value) -> Result<(), HostError>;
     /// Deletes the object at `path`. Returns false if there is none.
     ///
     /// # Errors
     /// The call fails.
-    fn delete(&self, path: &str) -> Result<bool, String>;
+    fn delete(&self, path: &str) -> Result<bool, HostError>;
     /// Lists the API servers that have published their address. The list may be empty.
     ///
     /// # Errors
     /// The call fails.
-    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, String>;
+    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError>;
     /// Returns what is at `path`.
     ///
     /// # Errors
     /// The call fails.
-    fn get(&self, path: &str) -> Result<Value, String>;
+    fn get(&self, path: &str) -> Result<Value, HostError>;
 }
 
 impl ClusterApi for RenewableApiClient {
-    fn list_bindings(&self) -> Result<[Value; 2], String> {
+    fn list_bindings(&self) -> Result<[Value; 2], HostError> {
         let list = |kind: &str| self.get(&format!("/apis/rbac.authorization.k8s.io/v1/{kind}"));
         Ok([list("clusterrolebindings")?, list("rolebindings")?])
     }
 
-    fn apply(&self, object: &Value) -> Result<(), String> {
-        self.api().apply(object).map(drop).map_err(|error| error.to_string())
+    fn apply(&self, object: &Value) -> Result<(), HostError> {
+        self.api().apply(object).map(drop).map_err(HostError::from)
     }
 
-    fn delete(&self, path: &str) -> Result<bool, String> {
-        self.api().delete(path).map_err(|error| error.to_string())
+    fn delete(&self, path: &str) -> Result<bool, HostError> {
+        self.api().delete(path).map_err(HostError::from)
     }
 
-    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, String> {
+    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
         match reconcile::fetch_api_servers(&self.api()) {
             Ok(record) => Ok(record.map(|record| record.servers).unwrap_or_default()),
             // An API server that has just started has not published its address yet.
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
-    fn get(&self, path: &str) -> Result<Value, String> {
-        self.api().get(path).map_err(|error| error.to_string())
+    fn get(&self, path: &str) -> Result<Value, HostError> {
+        self.api().get(path).map_err(HostError::from)
     }
 }
 
@@ -91,7 +92,7 @@ impl AccountStore {
     ///
     /// # Errors
     /// The call fails.
-    pub fn list_admins(&self) -> Result<Vec<AdminObject>, String> {
+    pub fn list_admins(&self) -> Result<Vec<AdminObject>, HostError> {
         self.list_objects(ADMIN_KIND, AdminObject::from_config_map)
     }
 
@@ -99,11 +100,11 @@ impl AccountStore {
     ///
     /// # Errors
     /// The call fails.
-    pub fn list_users(&self) -> Result<Vec<UserObject>, String> {
+    pub fn list_users(&self) -> Result<Vec<UserObject>, HostError> {
         self.list_objects(USER_KIND, UserObject::from_config_map)
     }
 
-    fn list_objects<T>(&self, kind: &str, parse: impl Fn(&Value) -> Result<T, String>) -> Result<Vec<T>, String> {
+    fn list_objects<T>(&self, kind: &str, parse: impl Fn(&Value) -> Result<T, String>) -> Result<Vec<T>, HostError> {
         let ApiResponse::List(list) =
             self.config_maps.send_request(&ApiRequest::ListByLabel(KIND_LABEL, kind.to_owned()))?
         else {
@@ -120,23 +121,31 @@ impl AccountStore {
     ///
     /// # Errors
     /// The call fails, or the object is damaged.
-    pub fn get_user(&self, name: &str) -> Result<Option<UserObject>, String> {
-        self.get_object(&format_user_object_name(name))?.as_ref().map(UserObject::from_config_map).transpose()
+    pub fn get_user(&self, name: &str) -> Result<Option<UserObject>, HostError> {
+        self.get_object(&format_user_object_name(name))?
+            .as_ref()
+            .map(UserObject::from_config_map)
+            .transpose()
+            .map_err(HostError::unexpected)
     }
 
     /// Returns the admin with this key.
     ///
     /// # Errors
     /// The call fails, or the object is damaged.
-    pub fn get_admin(&self, key: &[u8]) -> Result<Option<AdminObject>, String> {
-        self.get_object(&format_admin_object_name(key))?.as_ref().map(AdminObject::from_config_map).transpose()
+    pub fn get_admin(&self, key: &[u8]) -> Result<Option<AdminObject>, HostError> {
+        self.get_object(&format_admin_object_name(key))?
+            .as_ref()
+            .map(AdminObject::from_config_map)
+            .transpose()
+            .map_err(HostError::unexpected)
     }
 
     /// Records an admin whose key has no record yet. Returns false if it has one, so a removed admin stays removed.
     ///
     /// # Errors
     /// A call fails.
-    pub fn add_admin_if_unknown(&self, line: &AdminKeyLine, changed_by: &str, now: u64) -> Result<bool, String> {
+    pub fn add_admin_if_unknown(&self, line: &AdminKeyLine, changed_by: &str, now: u64) -> Result<bool, HostError> {
         let admin = AdminObject {
             key_line: line.clone(),
             listed: true,
@@ -153,9 +162,9 @@ impl AccountStore {
     ///
     /// # Errors
     /// A call fails, or the object is damaged.
-    pub fn set_admin(&self, line: &AdminKeyLine, listed: bool, changed_by: &str, now: u64) -> Result<bool, String> {
-        let change = |before: Option<&Value>| -> Result<Option<Value>, String> {
-            let before = before.map(AdminObject::from_config_map).transpose()?;
+    pub fn set_admin(&self, line: &AdminKeyLine, listed: bool, changed_by: &str, now: u64) -> Result<bool, HostError> {
+        let change = |before: Option<&Value>| -> Result<Option<Value>, HostError> {
+            let before = before.map(AdminObject::from_config_map).transpose().map_err(HostError::unexpected)?;
             if before.as_ref().is_some_and(|before| before.listed == listed) {
                 return Ok(None);
             }
@@ -178,9 +187,9 @@ impl AccountStore {
     ///
     /// # Errors
     /// A call fails, or the object is damaged.
-    pub fn set_user(&self, name: &str, set: impl Fn(Option<&UserObject>) -> UserObject) -> Result<(), String> {
-        let set = |before: Option<&Value>| -> Result<Option<Value>, String> {
-            let before = before.map(UserObject::from_config_map).transpose()?;
+    pub fn set_user(&self, name: &str, set: impl Fn(Option<&UserObject>) -> UserObject) -> Result<(), HostError> {
+        let set = |before: Option<&Value>| -> Result<Option<Value>, HostError> {
+            let before = before.map(UserObject::from_config_map).transpose().map_err(HostError::unexpected)?;
             Ok(Some(set(before.as_ref()).to_config_map()))
         };
         self.update_object(&format_user_object_name(name), set).map(drop)
@@ -191,8 +200,8 @@ impl AccountStore {
     fn update_object(
         &self,
         name: &str,
-        change: impl Fn(Option<&Value>) -> Result<Option<Value>, String>,
-    ) -> Result<bool, String> {
+        change: impl Fn(Option<&Value>) -> Result<Option<Value>, HostError>,
+    ) -> Result<bool, HostError> {
         for _ in 0..MAX_ATTEMPTS {
             let before = self.get_object(name)?;
             let Some(object) = change(before.as_ref())? else { return Ok(false) };
@@ -201,10 +210,12 @@ impl AccountStore {
                 return Ok(true);
             }
         }
-        Err(format!("{name} is changed by others again and again: {MAX_ATTEMPTS} attempts failed"))
+        Err(HostError::unexpected(format!(
+            "{name} is changed by others again and again: {MAX_ATTEMPTS} attempts failed"
+        )))
     }
 
-    fn get_object(&self, name: &str) -> Result<Option<Value>, String> {
+    fn get_object(&self, name: &str) -> Result<Option<Value>, HostError> {
         match self.config_maps.send_request(&ApiRequest::Get(name.to_owned()))? {
             ApiResponse::Object(object) => Ok(object),
             _ => Ok(None),
@@ -216,7 +227,7 @@ impl AccountStore {
 ///
 /// # Errors
 /// The call fails.
-pub fn find_user_bindings(cluster_api: &dyn ClusterApi, user: &str) -> Result<Vec<UserBinding>, String> {
+pub fn find_user_bindings(cluster_api: &dyn ClusterApi, user: &str) -> Result<Vec<UserBinding>, HostError> {
     Ok(cluster_api.list_bindings()?.iter().flat_map(|list| UserBinding::find_for_user(list, user)).collect())
 }
 
@@ -255,7 +266,7 @@ mod tests {
         api.apply(&user.role_binding()).unwrap();
         api.apply(&in_shop.role_binding()).unwrap();
         assert_eq!([api.delete(&bindings[0].api_path()), api.delete(&bindings[0].api_path())], [Ok(true), Ok(false)]);
-        assert!(api.list_api_servers().unwrap_err().contains("403"));
+        assert!(api.list_api_servers().unwrap_err().to_string().contains("403"));
         let requests: Vec<String> =
             server.join().unwrap().iter().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
         insta::assert_snapshot!(requests.join("\n"));

@@ -106,7 +106,7 @@ pub fn write_bundle(
         ("leases.json", "/apis/coordination.k8s.io/v1/leases", summarize_leases),
     ] {
         let summary = cluster_api.get(path).map(|list| summarize(&list));
-        let summary = summary.unwrap_or_else(|reason| json!({"error": reason}));
+        let summary = summary.unwrap_or_else(|reason| json!({"error": reason.to_string()}));
         bundle.add_file(name, format!("{summary:#}\n").into_bytes())?;
     }
     bundle.finish()

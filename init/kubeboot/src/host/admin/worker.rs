@@ -9,10 +9,11 @@ use protocol::admin::worker_rejection::reject_on_worker;
 use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
 use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
 use crate::host::enrolment_client;
+use crate::host::error::HostError;
 use crate::host::root::SystemRoot;
 
 /// Returns whether an ssh public key (wire format) belongs to an admin, or a message that says why this is unknown.
-pub type AdminLookup = dyn Fn(&[u8]) -> Result<bool, String> + Send + Sync;
+pub type AdminLookup = dyn Fn(&[u8]) -> Result<bool, HostError> + Send + Sync;
 
 /// The admin service of a worker.
 pub struct WorkerAdmin {
@@ -55,7 +56,7 @@ impl WorkerAdmin {
 
 impl AdminService for WorkerAdmin {
     /// Uses the mesh's records, because a worker may not read the cluster's.
-    fn is_admin(&self, key: &[u8]) -> Result<bool, String> {
+    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError> {
         (self.admin_lookup)(key)
     }
 

@@ -20,6 +20,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::host::balancer::shared_state::{CheckSignals, SharedState};
+use crate::host::error::HostError;
 use crate::host::tcp;
 
 /// Maximum length of a response, in bytes.
@@ -63,18 +64,18 @@ pub(super) struct CheckConnection {
 ///
 /// # Errors
 /// `ca` contains no valid certificate. The error is a message for people.
-pub(super) fn build_tls_config(ca: &[u8]) -> Result<Arc<ClientConfig>, String> {
+pub(super) fn build_tls_config(ca: &[u8]) -> Result<Arc<ClientConfig>, HostError> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca) {
-        let certificate = certificate.map_err(|error| error.to_string())?;
-        roots.add(certificate).map_err(|error| error.to_string())?;
+        let certificate = certificate.map_err(HostError::unexpected)?;
+        roots.add(certificate).map_err(HostError::unexpected)?;
     }
     if roots.is_empty() {
-        return Err("expected a certificate in PEM, found none".to_owned());
+        return Err(HostError::unexpected("expected a certificate in PEM, found none"));
     }
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&version::TLS13]);
-    let builder = builder.map_err(|error| error.to_string())?;
+    let builder = builder.map_err(HostError::unexpected)?;
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))

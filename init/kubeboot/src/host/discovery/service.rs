@@ -16,6 +16,7 @@ use protocol::enrolment;
 use tracing::{info, warn};
 
 use crate::host::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
+use crate::host::error::{Context, HostError};
 use crate::host::node::ThisNode;
 use crate::host::runtime::{build_runtime, sleep_until, spawn_thread};
 use crate::host::{clock, random, supervise, systemd};
@@ -59,10 +60,11 @@ impl DuplicateClusterWarning {
 /// Starts the discovery thread of this control plane. It runs as long as the process.
 ///
 /// # Errors
-/// The cluster's id is damaged, or the thread can't be started; described in a message.
-pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, String> {
+/// The cluster's id is damaged, or the thread can't be started.
+pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, HostError> {
     let cluster_id = objects::decode_hex(&this_node.cluster.id);
-    let cluster_id = cluster_id.ok_or_else(|| format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD))?;
+    let cluster_id = cluster_id
+        .ok_or_else(|| HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD)))?;
     let address = this_node.node.address;
     let own_answer = DiscoveryAnswer { cluster_id, address: (address, enrolment::PORT).into() };
     let (bootstrap_key, identity_key) =
@@ -98,14 +100,14 @@ pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, St
             warn!("this control plane can't be found on the local network: {reason}");
         });
     });
-    spawned.map_err(|error| format!("start a thread for discovery: {error}"))?;
+    spawned.context("start a thread for discovery")?;
     Ok(warning)
 }
 
 impl DiscoveryService {
     /// Answers queries, and sends its own, until `end`.
-    fn run(&mut self, network: &DiscoveryNetwork, end: Duration) -> Result<(), String> {
-        let runtime = build_runtime().map_err(|error| format!("watch discovery's sockets: {error}"))?;
+    fn run(&mut self, network: &DiscoveryNetwork, end: Duration) -> Result<(), HostError> {
+        let runtime = build_runtime().context("watch discovery's sockets")?;
         runtime.block_on(async {
             let (mut sockets, mut client) = (network.open_query_sockets()?, DiscoveryClient::open(network)?);
             loop {

@@ -49,7 +49,7 @@ fn address_without_an_interface_is_an_error() {
         &DiscoveryKey::from_fingerprint(&[1; 16]),
         Duration::from_millis(1),
     );
-    assert_eq!(reason, Err("no interface has the address 192.0.2.123".to_owned()));
+    assert_eq!(reason.unwrap_err().to_string(), "no interface has the address 192.0.2.123");
 }
 
 #[test]

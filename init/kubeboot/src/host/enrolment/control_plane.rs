@@ -25,6 +25,7 @@ use crate::host::admin::service::AdminService;
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::store::{ConfigMapApi, EnrolmentStore, RenewableApiClient};
 use crate::host::enrolment::{issue, server};
+use crate::host::error::{Context, HostError};
 use crate::host::mesh::MeshStatusReader;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
@@ -53,14 +54,14 @@ impl EnrolmentServer {
     /// admin keys.
     ///
     /// # Errors
-    /// A file is missing or damaged; described in a message.
+    /// A file is missing or damaged.
     pub fn new(
         root: &SystemRoot,
         this_node: &ThisNode,
         api: Arc<RenewableApiClient>,
         mesh: Option<MeshStatusReader>,
-    ) -> Result<Self, String> {
-        let release = this_node.release.version.parse::<ReleaseVersion>().map_err(|error| error.to_string())?;
+    ) -> Result<Self, HostError> {
+        let release = this_node.release.version.parse::<ReleaseVersion>().map_err(HostError::unexpected)?;
         let admin_service = ControlPlaneAdmin::new(root, this_node, api.clone());
         Ok(EnrolmentServer {
             root: root.clone(),
@@ -73,7 +74,7 @@ impl EnrolmentServer {
             api,
             is_open: AtomicBool::new(false),
             identity_key: issue::load_ed25519_key(root, paths::IDENTITY_KEY)?,
-            cluster_identity: ClusterIdentity::from_record(&this_node.cluster)?,
+            cluster_identity: ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?,
             release,
             api_server_releases: RwLock::new(ReleaseRange::single(release)),
         })
@@ -95,10 +96,12 @@ impl EnrolmentServer {
     }
 
     /// Rejects machines before [`EnrolmentServer::open`]: nothing is looked up, written or issued.
-    fn ensure_open(&self) -> Result<(), String> {
+    fn ensure_open(&self) -> Result<(), HostError> {
         match self.is_open() {
             true => Ok(()),
-            false => Err("machines can't join until this control plane's API server has answered".to_owned()),
+            false => {
+                Err(HostError::unexpected("machines can't join until this control plane's API server has answered"))
+            }
         }
     }
 
@@ -107,9 +110,9 @@ impl EnrolmentServer {
     /// objects stay.
     ///
     /// # Errors
-    /// The first step that fails; described in a message.
-    pub fn prepare_objects(&self) -> Result<(), String> {
-        self.api.ensure_namespace().map_err(|error| error.to_string())?;
+    /// The first step that fails.
+    pub fn prepare_objects(&self) -> Result<(), HostError> {
+        self.api.ensure_namespace()?;
         self.admin_service.refresh_admins()?;
         issue::ensure_mesh_key(&self.root)?;
         self.update_releases()?;
@@ -126,18 +129,18 @@ impl EnrolmentServer {
     /// Records the admins from this machine's settings. Needs [`EnrolmentServer::prepare_objects`] first.
     ///
     /// # Errors
-    /// The first admin that can't be recorded; described in a message.
-    pub fn record_admins(&self) -> Result<(), String> {
+    /// The first admin that can't be recorded.
+    pub fn record_admins(&self) -> Result<(), HostError> {
         self.admin_service.record_settings_admins(clock::unix_seconds())
     }
 
     /// Reads the releases of the control planes. A machine whose kubelet is newer than the oldest API server is
     /// rejected.
-    fn update_releases(&self) -> Result<(), String> {
+    fn update_releases(&self) -> Result<(), HostError> {
         let (selector, max) =
             (api_server_releases::CONTROL_PLANE_LABEL.replace('/', "%2F"), api_server_releases::MAX_CONTROL_PLANES);
         let path = format!("/api/v1/nodes?labelSelector={selector}&limit={max}");
-        let nodes = self.api.api().get(&path).map_err(|error| error.to_string())?;
+        let nodes = self.api.api().get(&path)?;
         let (own_release, name) = (self.release, &self.this_node.node.name);
         let others = api_server_releases::list_other_control_planes(own_release, name, &nodes);
         let range = ReleaseRange::from_control_planes(own_release, &others);
@@ -152,9 +155,9 @@ impl EnrolmentServer {
 
     /// Creates the bootstrap tokens once. The file that describes them is removed afterwards, so that a token that an
     /// admin deleted does not come back.
-    fn create_bootstrap_tokens(&self, now: UnixSeconds) -> Result<(), String> {
+    fn create_bootstrap_tokens(&self, now: UnixSeconds) -> Result<(), HostError> {
         let path = self.root.path(paths::BOOTSTRAP_TOKENS);
-        let failed = |error: std::io::Error| format!("{}: {error}", paths::BOOTSTRAP_TOKENS);
+        let failed = |error: std::io::Error| HostError::from(error).context(paths::BOOTSTRAP_TOKENS);
         let Some(bytes) = files::read_optional(&path).map_err(failed)? else { return Ok(()) };
         let cluster = &self.this_node.cluster;
         let fix = "Machines join with a token from: kubeboot token create";
@@ -181,10 +184,9 @@ impl EnrolmentServer {
     /// Starts the server. It runs until the process ends.
     ///
     /// # Errors
-    /// The port is in use; described in a message.
-    pub fn serve(self: &Arc<Self>) -> Result<(), String> {
-        let listener =
-            server::open_listener(PORT).map_err(|error| format!("enrolment can't listen on port {PORT}: {error}"))?;
+    /// The port is in use.
+    pub fn serve(self: &Arc<Self>) -> Result<(), HostError> {
+        let listener = server::open_listener(PORT).context(format!("enrolment can't listen on port {PORT}"))?;
         server::start_server(listener, self.clone(), ConnectionLimits::default(), ChannelTimeouts::default())
     }
 }
@@ -217,12 +219,12 @@ impl server::ServerBackend for EnrolmentServer {
         vec![cluster.pod_cidr, cluster.service_cidr]
     }
 
-    fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, String> {
+    fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {
         self.ensure_open()?;
         self.store.load_facts(query)
     }
 
-    fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, String> {
+    fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, HostError> {
         self.ensure_open()?;
         self.store.record_admission(admission, clock::unix_seconds())
     }
@@ -231,7 +233,7 @@ impl server::ServerBackend for EnrolmentServer {
         Some(&self.admin_service)
     }
 
-    fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, String> {
+    fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, HostError> {
         self.ensure_open()?;
         let api = self.api.api();
         issue::build_grant(&self.root, &self.this_node, &api, &admission.node, certificates, clock::unix_seconds())

@@ -18,6 +18,7 @@ use protocol::mesh::disk_format::FIRST_EPOCH;
 use tracing::warn;
 use zeroize::Zeroizing;
 
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::ApiClient;
 use crate::host::kubernetes::reconcile;
 use crate::host::mesh::disk;
@@ -29,7 +30,7 @@ use crate::host::{files, random};
 /// Builds the grant for the node's role. Reads the keys from disk each time, so none stays in this process's memory.
 ///
 /// # Errors
-/// A key can't be read or used to sign; described in a message.
+/// A key can't be read or used to sign.
 pub fn build_grant(
     root: &SystemRoot,
     this_node: &ThisNode,
@@ -37,10 +38,10 @@ pub fn build_grant(
     node: &NodeRecord,
     certificates: &[CertificateOrder],
     now: UnixSeconds,
-) -> Result<Grant, String> {
-    let issued: Result<Vec<String>, String> =
+) -> Result<Grant, HostError> {
+    let issued: Result<Vec<String>, HostError> =
         certificates.iter().map(|order| issue_certificate(root, order, now)).collect();
-    let certificates = issued?.try_into().map_err(|_| "expected four certificate requests".to_owned())?;
+    let certificates = issued?.try_into().map_err(|_| HostError::unexpected("expected four certificate requests"))?;
     let (authorities, keys): (&[CertificateAuthority], &[SharedKey]) = match node.role {
         NodeRole::ControlPlane => (&CertificateAuthority::ALL, &SharedKey::ALL),
         NodeRole::Worker => (&[CertificateAuthority::Cluster, CertificateAuthority::KubeletServing], &[]),
@@ -53,9 +54,9 @@ pub fn build_grant(
         mesh_key: disk::read_mesh_key(root)?,
         endpoints: list_api_servers(this_node, api),
         settings: shared::render_toml(&this_node.settings),
-        authorities: authorities.iter().map(read_certificate).collect::<Result<_, String>>()?,
+        authorities: authorities.iter().map(read_certificate).collect::<Result<_, HostError>>()?,
         certificates,
-        secrets: keys.iter().map(|key| read_secret(root, *key)).collect::<Result<_, String>>()?,
+        secrets: keys.iter().map(|key| read_secret(root, *key)).collect::<Result<_, HostError>>()?,
         statement: match node.role {
             NodeRole::Worker => Some(issue_statement(root, this_node, node, now)?),
             NodeRole::ControlPlane => None,
@@ -69,42 +70,43 @@ fn issue_statement(
     this_node: &ThisNode,
     node: &NodeRecord,
     now: UnixSeconds,
-) -> Result<NodeStatement, String> {
-    let ClusterIdentity { id, .. } = ClusterIdentity::from_record(&this_node.cluster)?;
+) -> Result<NodeStatement, HostError> {
+    let ClusterIdentity { id, .. } = ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?;
     Ok(NodeStatement::issue(&id, node, now, &load_ed25519_key(root, paths::IDENTITY_KEY)?))
 }
 
-fn issue_certificate(root: &SystemRoot, order: &CertificateOrder, now: UnixSeconds) -> Result<String, String> {
-    sign_certificate(root, &order.spec, &order.spki, now).map_err(|error| format!("{}: {error}", order.leaf))
+fn issue_certificate(root: &SystemRoot, order: &CertificateOrder, now: UnixSeconds) -> Result<String, HostError> {
+    sign_certificate(root, &order.spec, &order.spki, now).context(order.leaf)
 }
 
 /// Signs a certificate (PEM) for a public key (SubjectPublicKeyInfo, DER) with the authority's key on disk.
 ///
 /// # Errors
-/// The key can't be read or used to sign; described in a message.
+/// The key can't be read or used to sign.
 pub fn sign_certificate(
     root: &SystemRoot,
     request: &CertificateSpec,
     spki: &[u8],
     now: UnixSeconds,
-) -> Result<String, String> {
+) -> Result<String, HostError> {
     let authority = request.authority;
     let (certificate, key) = (read_bytes(root, authority.certificate_path())?, read_bytes(root, authority.key_path())?);
-    let signer = CertificateSigner::load(&certificate, &key).map_err(|error| format!("{authority}: {error}"))?;
-    signer.issue_for_key(request, spki, now).map_err(|error| error.to_string())
+    let signer = CertificateSigner::load(&certificate, &key).context(format!("{authority}"))?;
+    signer.issue_for_key(request, spki, now).map_err(HostError::from)
 }
 
 /// Reads a text file that holds no secret.
 ///
 /// # Errors
-/// The file can't be read; described in a message.
-pub fn read_public_file(root: &SystemRoot, path: &str) -> Result<String, String> {
+/// The file can't be read.
+pub fn read_public_file(root: &SystemRoot, path: &str) -> Result<String, HostError> {
     let bytes = read_bytes(root, path)?;
-    let text = std::str::from_utf8(&bytes).map_err(|_| format!("{path} is damaged: expected text"))?;
+    let text =
+        std::str::from_utf8(&bytes).map_err(|_| HostError::unexpected(format!("{path} is damaged: expected text")))?;
     Ok(text.to_owned())
 }
 
-fn read_secret(root: &SystemRoot, key: SharedKey) -> Result<HeldKey, String> {
+fn read_secret(root: &SystemRoot, key: SharedKey) -> Result<HeldKey, HostError> {
     read_bytes(root, key.path()).map(|bytes| (key, bytes))
 }
 
@@ -124,8 +126,8 @@ fn list_api_servers(this_node: &ThisNode, api: &ApiClient) -> Vec<SocketAddr> {
 /// Creates the first mesh key if there is none.
 ///
 /// # Errors
-/// The key can't be written; described in a message.
-pub fn ensure_mesh_key(root: &SystemRoot) -> Result<(), String> {
+/// The key can't be written.
+pub fn ensure_mesh_key(root: &SystemRoot) -> Result<(), HostError> {
     if files::exists(&root.path(paths::MESH_KEY)) {
         return Ok(());
     }
@@ -135,13 +137,12 @@ pub fn ensure_mesh_key(root: &SystemRoot) -> Result<(), String> {
 /// Returns this machine's node key, and creates it if there is none.
 ///
 /// # Errors
-/// The key can't be read or written; described in a message.
-pub fn ensure_node_key(root: &SystemRoot) -> Result<keys::Ed25519Key, String> {
+/// The key can't be read or written.
+pub fn ensure_node_key(root: &SystemRoot) -> Result<keys::Ed25519Key, HostError> {
     let path = root.path(paths::NODE_KEY);
     if !files::exists(&path) {
-        let key = keys::generate_ed25519_key().map_err(|error| error.to_string())?;
-        files::write_atomic(&path, key.as_bytes(), 0o600)
-            .map_err(|error| format!("can't write {}: {error}", paths::NODE_KEY))?;
+        let key = keys::generate_ed25519_key()?;
+        files::write_atomic(&path, key.as_bytes(), 0o600).context(format!("can't write {}", paths::NODE_KEY))?;
     }
     load_ed25519_key(root, paths::NODE_KEY)
 }
@@ -149,15 +150,15 @@ pub fn ensure_node_key(root: &SystemRoot) -> Result<keys::Ed25519Key, String> {
 /// Reads an Ed25519 key from its file.
 ///
 /// # Errors
-/// The key can't be read; described in a message.
-pub fn load_ed25519_key(root: &SystemRoot, path: &str) -> Result<keys::Ed25519Key, String> {
-    keys::Ed25519Key::load(&read_bytes(root, path)?).map_err(|error| format!("{path}: {error}"))
+/// The key can't be read.
+pub fn load_ed25519_key(root: &SystemRoot, path: &str) -> Result<keys::Ed25519Key, HostError> {
+    keys::Ed25519Key::load(&read_bytes(root, path)?).context(path)
 }
 
-fn read_bytes(root: &SystemRoot, path: &str) -> Result<Zeroizing<Vec<u8>>, String> {
+fn read_bytes(root: &SystemRoot, path: &str) -> Result<Zeroizing<Vec<u8>>, HostError> {
     match files::read_optional(&root.path(path)) {
         Ok(Some(bytes)) => Ok(Zeroizing::new(bytes)),
-        Ok(None) => Err(format!("{path} does not exist")),
-        Err(error) => Err(format!("can't read {path}: {error}")),
+        Ok(None) => Err(HostError::unexpected(format!("{path} does not exist"))),
+        Err(error) => Err(error).context(format!("can't read {path}")),
     }
 }

@@ -5,7 +5,7 @@
 //! and of admins block, so they run on the runtime's thread pool. An error or a panic ends one connection and nothing
 //! else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
@@ -30,7 +30,7 @@ use protocol::enrolment::server::{
 use protocol::enrolment::transcript::Exporter;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::{JoinError, JoinSet, LocalSet};
 use tracing::{debug, info};
 
 use crate::host::admin::service::{AdminService, Caller};
@@ -38,6 +38,7 @@ use crate::host::admin::session;
 use crate::host::clock;
 use crate::host::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
+use crate::host::error::{Context, HostError};
 use crate::host::runtime::{build_runtime, run_blocking, spawn_thread};
 
 /// Limits the connections that wait in the kernel to be accepted.
@@ -57,20 +58,11 @@ pub trait ServerBackend: Send + Sync {
     /// Returns the address ranges that are not served: those of pods and Services.
     fn rejected_ranges(&self) -> Vec<Cidr>;
     /// Loads the facts that decide about a request.
-    ///
-    /// # Errors
-    /// Described in a message for the log.
-    fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, String>;
+    fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, HostError>;
     /// Records a node, and takes one use of its token.
-    ///
-    /// # Errors
-    /// Described in a message for the log.
-    fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, String>;
+    fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, HostError>;
     /// Issues the certificates, and builds the grant.
-    ///
-    /// # Errors
-    /// Described in a message for the log.
-    fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, String>;
+    fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, HostError>;
     /// Returns the service for admins' requests, or none if this server has none.
     fn admin_service(&self) -> Option<&dyn AdminService> {
         None
@@ -110,25 +102,25 @@ struct Connections {
 /// Starts the server's thread. It runs until the process ends.
 ///
 /// # Errors
-/// TLS can't be configured, or the thread can't be started; described in a message.
+/// TLS can't be configured, or the thread can't be started.
 pub fn start_server(
     listener: TcpListener,
     backend: Arc<dyn ServerBackend>,
     limits: ConnectionLimits,
     timeouts: ChannelTimeouts,
-) -> Result<(), String> {
+) -> Result<(), HostError> {
     // The standard library's backlog of 128 overflows when many clients connect, and a client that finds it full
     // retries only after a second.
     let backlog = Backlog::new(LISTEN_BACKLOG).and_then(|backlog| nix::sys::socket::listen(&listener, backlog));
-    backlog.map_err(|error| format!("can't set the backlog of the enrolment socket: {error}"))?;
-    let tls_config = tls::build_server_config().map_err(|error| error.to_string())?;
+    backlog.context("can't set the backlog of the enrolment socket")?;
+    let tls_config = tls::build_server_config().map_err(HostError::unexpected)?;
     let connections = Connections {
         limiter: ConnectionLimiter::new(limits),
         sockets: BTreeMap::new(),
         log_deduplicators: Default::default(),
     };
     let state = Arc::new(ServerState { backend, tls_config, timeouts, connections: Mutex::new(connections) });
-    spawn_server(listener, state).map_err(|error| format!("can't start a thread for enrolment: {error}"))
+    spawn_server(listener, state).context("can't start a thread for enrolment")
 }
 
 fn spawn_server(listener: TcpListener, state: Arc<ServerState>) -> io::Result<()> {
@@ -139,19 +131,24 @@ fn spawn_server(listener: TcpListener, state: Arc<ServerState>) -> io::Result<()
 }
 
 async fn accept_connections(listener: &tokio::net::TcpListener, state: &Arc<ServerState>) {
-    let mut tasks = JoinSet::<()>::new();
+    let (mut tasks, mut clients) = (JoinSet::new(), HashMap::new());
     loop {
         tokio::select! {
             biased;
-            Some(ended) = tasks.join_next() => {
+            Some(ended) = tasks.join_next_with_id() => {
+                let client = clients.remove(&ended.as_ref().map_or_else(JoinError::id, |(id, ())| *id));
                 // The panic handler has printed the location already.
-                if ended.is_err() {
-                    state.log_unauthenticated("enrolment: serving a connection failed, which is a bug in kubeboot");
+                if let (Err(_), Some(from)) = (ended, client) {
+                    state.log_unauthenticated(&format!("enrolment: serving {from} failed, which is a bug in kubeboot"));
                 }
             }
             accepted = listener.accept() => match accepted {
                 Ok((socket, from)) => {
-                    start_connection(&mut tasks, socket, from.ip().to_canonical(), state);
+                    let from = from.ip().to_canonical();
+                    if let Some(guard) = admit_connection(&socket, from, state) {
+                        let task = tasks.spawn_local(async move { serve_connection(socket, from, &guard).await });
+                        clients.insert(task.id(), from);
+                    }
                     // Otherwise a burst of new connections would evict those that had no chance to run yet.
                     tokio::task::yield_now().await;
                 }
@@ -164,12 +161,13 @@ async fn accept_connections(listener: &tokio::net::TcpListener, state: &Arc<Serv
     }
 }
 
-/// Starts a task for the connection, or closes it if the limits don't allow it.
-fn start_connection(tasks: &mut JoinSet<()>, socket: TcpStream, from: IpAddr, state: &Arc<ServerState>) {
+/// Takes a place in the limiter for the connection, or logs why it gets none.
+fn admit_connection(socket: &TcpStream, from: IpAddr, state: &Arc<ServerState>) -> Option<ConnectionGuard> {
     if state.backend.rejected_ranges().iter().any(|range| range.contains(from)) {
-        return state.log_unauthenticated(&format!("enrolment: {from} is a pod's address: not served"));
+        state.log_unauthenticated(&format!("enrolment: {from} is a pod's address: not served"));
+        return None;
     }
-    let Ok(handle) = socket.as_fd().try_clone_to_owned() else { return };
+    let handle = socket.as_fd().try_clone_to_owned().ok()?;
     let id = {
         let mut connections = state.lock_connections();
         match connections.limiter.accept(clock::monotonic(), from) {
@@ -183,20 +181,20 @@ fn start_connection(tasks: &mut JoinSet<()>, socket: TcpStream, from: IpAddr, st
             }
             AcceptOutcome::RateLimited => {
                 drop(connections);
-                return state
-                    .log_unauthenticated(&format!("enrolment: {from} opens connections too fast: not served for now"));
+                state.log_unauthenticated(&format!("enrolment: {from} opens connections too fast: not served for now"));
+                return None;
             }
             AcceptOutcome::Full => {
                 drop(connections);
-                return state.log_unauthenticated(
+                state.log_unauthenticated(
                     "enrolment: no connection is free: all belong to machines that are joining, or are still closing",
                 );
+                return None;
             }
         }
     };
     debug!(id, "enrolment: {from} has connected");
-    let guard = ConnectionGuard { id, server: state.clone() };
-    tasks.spawn_local(async move { serve_connection(socket, from, &guard).await });
+    Some(ConnectionGuard { id, server: state.clone() })
 }
 
 impl ServerState {
@@ -403,9 +401,9 @@ async fn execute_backend_effect(effect: Effect, guard: &ConnectionGuard) -> Serv
         }
         Effect::CheckAdmin(key) => match backend.admin_service() {
             Some(service) => service.is_admin(&key).map(ServerEvent::AdminChecked),
-            None => Err("this server has no admin API".to_owned()),
+            None => Err(HostError::unexpected("this server has no admin API")),
         },
-        _ => Err("a bug in kubeboot: unexpected effect".to_owned()),
+        _ => Err(HostError::unexpected("a bug in kubeboot: unexpected effect")),
     };
-    run_blocking(execute).await.unwrap_or_else(ServerEvent::EffectFailed)
+    run_blocking(execute).await.unwrap_or_else(|error| ServerEvent::EffectFailed(error.to_string()))
 }

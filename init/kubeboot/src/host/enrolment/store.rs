@@ -13,6 +13,7 @@ use protocol::enrolment::server::TransactionOutcome;
 use serde_json::{Value, json};
 use tracing::warn;
 
+use crate::host::error::HostError;
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::random;
 
@@ -29,8 +30,8 @@ pub trait ConfigMapApi: Send + Sync {
     /// Sends a request.
     ///
     /// # Errors
-    /// The request failed; described in a message.
-    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, String>;
+    /// The request failed.
+    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError>;
 }
 
 /// An API client that can be replaced while it is in use, because its certificate is renewed.
@@ -70,7 +71,7 @@ impl RenewableApiClient {
 }
 
 impl ConfigMapApi for RenewableApiClient {
-    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, String> {
+    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError> {
         let api = self.api();
         let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let result = match request {
@@ -78,12 +79,12 @@ impl ConfigMapApi for RenewableApiClient {
                 return api
                     .get_optional(&build_config_map_path(name))
                     .map(ApiResponse::Object)
-                    .map_err(|error| error.to_string());
+                    .map_err(HostError::from);
             }
             ApiRequest::ListByLabel(label, value) => {
                 let selector = format!("{}%3D{value}", label.replace('/', "%2F"));
                 let list = api.get(&format!("{CONFIG_MAPS_PATH}?labelSelector={selector}"));
-                let list = list.map_err(|error| error.to_string())?;
+                let list = list?;
                 return Ok(ApiResponse::List(list.get("items").and_then(Value::as_array).cloned().unwrap_or_default()));
             }
             ApiRequest::Create(object) => api.post(CONFIG_MAPS_PATH, object),
@@ -98,7 +99,7 @@ impl ConfigMapApi for RenewableApiClient {
             Err(error) if error.status() == Some(404) && !matches!(request, ApiRequest::Create(_)) => {
                 Ok(ApiResponse::Conflict)
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -119,8 +120,8 @@ impl EnrolmentStore {
     /// Loads the facts that decide about a request.
     ///
     /// # Errors
-    /// A request failed or an object is damaged; described in a message.
-    pub fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, String> {
+    /// A request failed or an object is damaged.
+    pub fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {
         let AdmissionQuery { token_id, name, node_key, address } = query;
         // The name comes from an unauthenticated client, so only a valid node name becomes part of a path.
         let (with_name, name_reserved_until) = match find_rfc1123_problem(name) {
@@ -153,7 +154,7 @@ impl EnrolmentStore {
     }
 
     /// Returns until when a name is reserved because a removed worker had it.
-    fn find_name_reservation(&self, name: &str) -> Result<Option<UnixSeconds>, String> {
+    fn find_name_reservation(&self, name: &str) -> Result<Option<UnixSeconds>, HostError> {
         Ok(self
             .list_by_label(objects::RESERVED_NAME_LABEL, name)?
             .iter()
@@ -164,15 +165,15 @@ impl EnrolmentStore {
     /// Ends the reservation of a removed worker's name. Returns false if the name was not reserved.
     ///
     /// # Errors
-    /// A request failed, or the removal was changed at the same time; described in a message.
-    pub fn free_name(&self, name: &str) -> Result<bool, String> {
+    /// A request failed, or the removal was changed at the same time.
+    pub fn free_name(&self, name: &str) -> Result<bool, HostError> {
         let removals = self.list_by_label(objects::RESERVED_NAME_LABEL, name)?;
         for mut removal in removals.iter().cloned() {
             if let Some(labels) = removal.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
                 labels.remove(objects::RESERVED_NAME_LABEL);
             }
             if self.config_maps.send_request(&ApiRequest::Update(removal))? == ApiResponse::Conflict {
-                return Err(format!("the removal of {name} was changed at the same time"));
+                return Err(HostError::unexpected(format!("the removal of {name} was changed at the same time")));
             }
         }
         Ok(!removals.is_empty())
@@ -181,9 +182,9 @@ impl EnrolmentStore {
     /// Records the node and takes one use of its token: both or neither.
     ///
     /// # Errors
-    /// A request failed or an object is damaged; described in a message. The same machine can continue the admission
+    /// A request failed or an object is damaged. The same machine can continue the admission
     /// later.
-    pub fn record_admission(&self, admission: &Admission, now: UnixSeconds) -> Result<TransactionOutcome, String> {
+    pub fn record_admission(&self, admission: &Admission, now: UnixSeconds) -> Result<TransactionOutcome, HostError> {
         let (mut transaction, mut request) =
             AdmissionTransaction::start(admission.clone(), now, random::generate_bytes());
         let mut token_lock: Option<MutexGuard<'_, ()>> =
@@ -192,28 +193,35 @@ impl EnrolmentStore {
             if matches!(request, ApiRequest::Create(_)) {
                 token_lock = None;
             }
-            match transaction.handle_response(self.config_maps.send_request(&request)?)? {
+            match transaction
+                .handle_response(self.config_maps.send_request(&request)?)
+                .map_err(HostError::unexpected)?
+            {
                 TransactionStep::SendRequest(next) => request = next,
                 TransactionStep::Finished(outcome) => return Ok(outcome),
             }
         }
         drop(token_lock);
-        Err(format!("the node was not recorded after {MAX_API_REQUESTS} API requests"))
+        Err(HostError::unexpected(format!("the node was not recorded after {MAX_API_REQUESTS} API requests")))
     }
 
     /// Returns the node with this name, even if its admission is not complete.
     ///
     /// # Errors
-    /// A request failed or the object is damaged; described in a message.
-    pub fn find_node(&self, name: &str) -> Result<Option<NodeObject>, String> {
-        self.find_object(&objects::format_node_object_name(name))?.as_ref().map(NodeObject::from_json).transpose()
+    /// A request failed or the object is damaged.
+    pub fn find_node(&self, name: &str) -> Result<Option<NodeObject>, HostError> {
+        self.find_object(&objects::format_node_object_name(name))?
+            .as_ref()
+            .map(NodeObject::from_json)
+            .transpose()
+            .map_err(HostError::unexpected)
     }
 
     /// Records a node that needed no token: the founder.
     ///
     /// # Errors
     /// A request failed, or the name belongs to another machine.
-    pub fn record_node(&self, record: &NodeRecord, now: UnixSeconds) -> Result<(), String> {
+    pub fn record_node(&self, record: &NodeRecord, now: UnixSeconds) -> Result<(), HostError> {
         let object = NodeObject {
             record: record.clone(),
             enrolled: true,
@@ -227,12 +235,12 @@ impl EnrolmentStore {
                 let object = NodeObject { resource_version: node.resource_version, ..object };
                 self.config_maps.send_request(&ApiRequest::Update(object.to_json())).map(drop)
             }
-            Some(_) => Err(format!(
+            Some(_) => Err(HostError::unexpected(format!(
                 "another machine is recorded as {name}: the ConfigMap {NAMESPACE}/{object_name} has another node key. \
                  Fix, if that record is an old one: kubectl -n {NAMESPACE} delete configmap {object_name}",
                 object_name = object.name(),
                 name = record.name,
-            )),
+            ))),
             None => self.config_maps.send_request(&ApiRequest::Create(object.to_json())).map(drop),
         }
     }
@@ -240,8 +248,8 @@ impl EnrolmentStore {
     /// Creates a token's object. Returns false if one with its name exists.
     ///
     /// # Errors
-    /// The request failed; described in a message.
-    pub fn create_token(&self, record: TokenRecord) -> Result<bool, String> {
+    /// The request failed.
+    pub fn create_token(&self, record: TokenRecord) -> Result<bool, HostError> {
         let response = self.config_maps.send_request(&ApiRequest::Create(TokenObject::new(record).to_json()))?;
         Ok(response != ApiResponse::Conflict)
     }
@@ -250,13 +258,13 @@ impl EnrolmentStore {
     /// half of the cluster's identity key.
     ///
     /// # Errors
-    /// The request failed; described in a message.
+    /// The request failed.
     pub fn create_token_for_next_worker(
         &self,
         identity: &[u8; 32],
         created_by: &str,
         now: UnixSeconds,
-    ) -> Result<JoinToken, String> {
+    ) -> Result<JoinToken, HostError> {
         let token = JoinToken::new(NodeRole::Worker, random::generate_bytes(), identity);
         let created = self.create_token(TokenRecord {
             role: NodeRole::Worker,
@@ -265,11 +273,11 @@ impl EnrolmentStore {
             uses_left: Some(1),
             origin: TokenOrigin::Created { by: created_by.to_owned() },
         })?;
-        if created { Ok(token) } else { Err("a token with this id exists already".to_owned()) }
+        if created { Ok(token) } else { Err(HostError::unexpected("a token with this id exists already")) }
     }
 
     /// Returns the token with this id. A damaged token admits nobody, and is reported.
-    fn find_token(&self, id: &[u8; SECRET_LENGTH]) -> Result<Option<TokenObject>, String> {
+    fn find_token(&self, id: &[u8; SECRET_LENGTH]) -> Result<Option<TokenObject>, HostError> {
         let object = self.find_object(&objects::format_token_object_name(id))?;
         Ok(object.and_then(|object| match TokenObject::from_json(&object) {
             Ok(token) => Some(token),
@@ -283,8 +291,8 @@ impl EnrolmentStore {
     /// Lists the readable tokens. Adds an error for each damaged one to `damaged`.
     ///
     /// # Errors
-    /// The request failed; described in a message.
-    pub fn list_tokens(&self, damaged: &mut Vec<String>) -> Result<Vec<TokenObject>, String> {
+    /// The request failed.
+    pub fn list_tokens(&self, damaged: &mut Vec<String>) -> Result<Vec<TokenObject>, HostError> {
         let tokens = self.list_by_label(objects::KIND_LABEL, objects::TOKEN_KIND)?;
         Ok(tokens
             .iter()
@@ -295,8 +303,8 @@ impl EnrolmentStore {
     /// Lists the readable nodes. Adds an error for each damaged one to `damaged`.
     ///
     /// # Errors
-    /// The request failed; described in a message.
-    pub fn list_nodes(&self, damaged: &mut Vec<String>) -> Result<Vec<NodeObject>, String> {
+    /// The request failed.
+    pub fn list_nodes(&self, damaged: &mut Vec<String>) -> Result<Vec<NodeObject>, HostError> {
         let nodes = self.list_by_label(objects::KIND_LABEL, objects::NODE_KIND)?;
         Ok(nodes
             .iter()
@@ -307,8 +315,8 @@ impl EnrolmentStore {
     /// Records permanently that a node key was removed. Its machine is never admitted again.
     ///
     /// # Errors
-    /// The request failed; described in a message.
-    pub fn record_removal(&self, node: &NodeRecord, now: UnixSeconds) -> Result<(), String> {
+    /// The request failed.
+    pub fn record_removal(&self, node: &NodeRecord, now: UnixSeconds) -> Result<(), HostError> {
         // An existing removal says the same, so a conflict is no error.
         self.config_maps.send_request(&ApiRequest::Create(objects::build_removal(node, now))).map(drop)
     }
@@ -316,8 +324,8 @@ impl EnrolmentStore {
     /// Deletes a node's record, which frees its name. Returns false if there is none.
     ///
     /// # Errors
-    /// A request failed, or the object keeps changing; described in a message.
-    pub fn delete_node(&self, node: &str) -> Result<bool, String> {
+    /// A request failed, or the object keeps changing.
+    pub fn delete_node(&self, node: &str) -> Result<bool, HostError> {
         self.delete_object(&objects::format_node_object_name(node))
     }
 
@@ -326,8 +334,8 @@ impl EnrolmentStore {
     /// again, or none if no token is left.
     ///
     /// # Errors
-    /// A request failed; described in a message.
-    pub fn delete_expired_tokens(&self, now: UnixSeconds) -> Result<Option<UnixSeconds>, String> {
+    /// A request failed.
+    pub fn delete_expired_tokens(&self, now: UnixSeconds) -> Result<Option<UnixSeconds>, HostError> {
         // A damaged token admits nobody, so it can stay.
         let tokens = self.list_tokens(&mut Vec::new())?;
         let (expired, valid): (Vec<_>, Vec<_>) = tokens.into_iter().partition(|token| token.record.expires_at <= now);
@@ -343,12 +351,12 @@ impl EnrolmentStore {
     /// Deletes a token by its object's name. Returns false if there is none.
     ///
     /// # Errors
-    /// A request failed, or the object keeps changing; described in a message.
-    pub fn delete_token(&self, name: &str) -> Result<bool, String> {
+    /// A request failed, or the object keeps changing.
+    pub fn delete_token(&self, name: &str) -> Result<bool, HostError> {
         self.delete_object(name)
     }
 
-    fn delete_object(&self, name: &str) -> Result<bool, String> {
+    fn delete_object(&self, name: &str) -> Result<bool, HostError> {
         for _ in 0..MAX_API_REQUESTS {
             let Some(object) = self.find_object(name)? else { return Ok(false) };
             let resource_version = objects::read_resource_version(&object).unwrap_or_default();
@@ -358,21 +366,26 @@ impl EnrolmentStore {
                 return Ok(true);
             }
         }
-        Err(format!("{NAMESPACE}/{name} is changed by others again and again: {MAX_API_REQUESTS} attempts failed"))
+        Err(HostError::unexpected(format!(
+            "{NAMESPACE}/{name} is changed by others again and again: {MAX_API_REQUESTS} attempts failed"
+        )))
     }
 
-    fn list_nodes_by_label(&self, label: &'static str, value: &str) -> Result<Vec<NodeObject>, String> {
-        self.list_by_label(label, value)?.iter().map(NodeObject::from_json).collect()
+    fn list_nodes_by_label(&self, label: &'static str, value: &str) -> Result<Vec<NodeObject>, HostError> {
+        self.list_by_label(label, value)?
+            .iter()
+            .map(|object| NodeObject::from_json(object).map_err(HostError::unexpected))
+            .collect()
     }
 
-    fn list_by_label(&self, label: &'static str, value: &str) -> Result<Vec<Value>, String> {
+    fn list_by_label(&self, label: &'static str, value: &str) -> Result<Vec<Value>, HostError> {
         match self.config_maps.send_request(&ApiRequest::ListByLabel(label, value.to_owned()))? {
             ApiResponse::List(list) => Ok(list),
             _ => Ok(Vec::new()),
         }
     }
 
-    fn find_object(&self, name: &str) -> Result<Option<Value>, String> {
+    fn find_object(&self, name: &str) -> Result<Option<Value>, HostError> {
         match self.config_maps.send_request(&ApiRequest::Get(name.to_owned()))? {
             ApiResponse::Object(object) => Ok(object),
             _ => Ok(None),
@@ -433,7 +446,7 @@ mod tests {
         assert_eq!([send(update.clone()), send(update)], [Ok(ApiResponse::Conflict), Ok(ApiResponse::Conflict)]);
         assert!(matches!(send(delete()), Ok(ApiResponse::Changed(_))));
         assert_eq!([send(delete()), send(delete())], [Ok(ApiResponse::Conflict), Ok(ApiResponse::Conflict)]);
-        assert!(send(create).unwrap_err().contains("403"));
+        assert!(send(create).unwrap_err().to_string().contains("403"));
         let requests = server.join().unwrap();
         let distinct: Vec<&str> = [0, 2, 3, 5, 8].map(|index: usize| requests[index].as_str()).into();
         insta::assert_snapshot!(distinct.join("\n"));

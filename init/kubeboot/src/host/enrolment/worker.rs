@@ -22,6 +22,7 @@ use crate::host::admin::service::AdminService;
 use crate::host::admin::worker::{AdminLookup, WorkerAdmin};
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::{issue, server};
+use crate::host::error::{Context, HostError};
 use crate::host::mesh::{MeshStatusReader, disk};
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
@@ -43,9 +44,9 @@ pub fn build_admin_lookup(
     root: &SystemRoot,
     this_node: &ThisNode,
     mesh: Option<MeshStatusReader>,
-) -> Result<Box<AdminLookup>, String> {
+) -> Result<Box<AdminLookup>, HostError> {
     let cluster_id = decode_hex(&this_node.cluster.id)
-        .ok_or_else(|| format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD))?;
+        .ok_or_else(|| HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD)))?;
     let (root, identity_key, cache) =
         (root.clone(), this_node.cluster.identity_public_key(), disk::AdminRecordCache::default());
     Ok(Box::new(move |key| {
@@ -54,7 +55,8 @@ pub fn build_admin_lookup(
             Some(mesh) => mesh.admins(read_cache),
             None => read_cache().map(Arc::new),
         };
-        let admins = admins.ok_or("this worker has no valid list of admin keys from a control plane")?;
+        let admins = admins
+            .ok_or_else(|| HostError::unexpected("this worker has no valid list of admin keys from a control plane"))?;
         Ok(admins.keys.is_admin(key))
     }))
 }
@@ -63,19 +65,19 @@ impl WorkerServer {
     /// Reads the keys and records. `admin_lookup` checks whether a key is an admin's.
     ///
     /// # Errors
-    /// A file is missing or damaged; described in a message.
+    /// A file is missing or damaged.
     pub fn new(
         root: &SystemRoot,
         this_node: &ThisNode,
         programs: Programs,
         admin_lookup: Box<AdminLookup>,
-    ) -> Result<Self, String> {
-        let release = this_node.release.version.parse::<ReleaseVersion>().map_err(|error| error.to_string())?;
+    ) -> Result<Self, HostError> {
+        let release = this_node.release.version.parse::<ReleaseVersion>().map_err(HostError::unexpected)?;
         let cluster = &this_node.settings.cluster;
         let name = this_node.node.name.clone();
         Ok(WorkerServer {
             root: root.clone(),
-            cluster_identity: ClusterIdentity::from_record(&this_node.cluster)?,
+            cluster_identity: ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?,
             policy: ClusterPolicy {
                 bootstrapped_at: this_node.cluster.bootstrapped_at,
                 oldest_api_server: release,
@@ -100,16 +102,16 @@ impl WorkerServer {
     /// Starts the server. It runs until the process ends.
     ///
     /// # Errors
-    /// The port is in use; described in a message.
-    pub fn serve(self) -> Result<(), String> {
-        let listener = server::open_listener(PORT).map_err(|error| format!("can't listen on port {PORT}: {error}"))?;
+    /// The port is in use.
+    pub fn serve(self) -> Result<(), HostError> {
+        let listener = server::open_listener(PORT).context(format!("can't listen on port {PORT}"))?;
         server::start_server(listener, Arc::new(self), ConnectionLimits::default(), ChannelTimeouts::default())
     }
 }
 
 /// Rejects an effect that only a control plane can execute. A worker's handshake ends before it requests one.
-fn reject_enrolment<T>() -> Result<T, String> {
-    Err("this is a worker, and only control planes admit machines".to_owned())
+fn reject_enrolment<T>() -> Result<T, HostError> {
+    Err(HostError::unexpected("this is a worker, and only control planes admit machines"))
 }
 
 impl server::ServerBackend for WorkerServer {
@@ -132,15 +134,15 @@ impl server::ServerBackend for WorkerServer {
         self.policy.pod_and_service_ranges.clone()
     }
 
-    fn load_facts(&self, _: &AdmissionQuery) -> Result<AdmissionFacts, String> {
+    fn load_facts(&self, _: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {
         reject_enrolment()
     }
 
-    fn record_admission(&self, _: &Admission) -> Result<TransactionOutcome, String> {
+    fn record_admission(&self, _: &Admission) -> Result<TransactionOutcome, HostError> {
         reject_enrolment()
     }
 
-    fn issue_grant(&self, _: &Admission, _: &[CertificateOrder]) -> Result<Grant, String> {
+    fn issue_grant(&self, _: &Admission, _: &[CertificateOrder]) -> Result<Grant, HostError> {
         reject_enrolment()
     }
 

@@ -27,6 +27,7 @@ use zeroize::Zeroizing;
 
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd;
 use crate::host::kubernetes::etcd::MembershipReply;
 use crate::host::node::keys::{self, Ed25519Key};
@@ -58,7 +59,7 @@ pub struct EnrolmentResult {
 }
 
 /// Searches the local network for control planes that know a key. An error is the reason why it can't search.
-type DiscoverFn = Box<dyn Fn(&DiscoveryKey) -> Result<DiscoveredControlPlanes, String>>;
+type DiscoverFn = Box<dyn Fn(&DiscoveryKey) -> Result<DiscoveredControlPlanes, HostError>>;
 
 /// The client that joins a cluster or renews a node. Holds secrets, so it has no `Debug`.
 pub struct EnrolmentClient {
@@ -93,20 +94,19 @@ impl EnrolmentClient {
         release: ReleaseVersion,
         servers: Vec<ServerAddress>,
         own_settings: PinnedSettings,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, HostError> {
         let pem = files::read_optional(&root.path(paths::NODE_KEY));
-        let pem = pem.map_err(|error| format!("read {}: {error}", paths::NODE_KEY))?.map(Zeroizing::new);
-        let pem = pem.ok_or_else(|| format!("{} is missing", paths::NODE_KEY))?;
-        let node_key = Ed25519Key::load(&pem).map_err(|error| format!("{}: {error}", paths::NODE_KEY))?;
+        let pem = pem.context(format!("read {}", paths::NODE_KEY))?.map(Zeroizing::new);
+        let pem = pem.ok_or_else(|| HostError::unexpected(format!("{} is missing", paths::NODE_KEY)))?;
+        let node_key = Ed25519Key::load(&pem).context(paths::NODE_KEY)?;
         let (mut certificate_requests, mut private_keys) =
             (<[Vec<u8>; 4]>::default(), <[Zeroizing<String>; 4]>::default());
         for (index, (_, request)) in
             build_node_specs(&node.name, node.address, &node_key.public_key()).iter().enumerate()
         {
-            (certificate_requests[index], private_keys[index]) =
-                keys::create_signing_request(request).map_err(|error| error.to_string())?;
+            (certificate_requests[index], private_keys[index]) = keys::create_signing_request(request)?;
         }
-        let tls_config = tls::build_client_config().map_err(|error| error.to_string())?;
+        let tls_config = tls::build_client_config().map_err(HostError::unexpected)?;
         let address = node.address;
         let discover: DiscoverFn =
             Box::new(move |key| discovery::discover_control_planes(address, key, DISCOVERY_TIMEOUT));
@@ -199,7 +199,10 @@ impl EnrolmentClient {
             match (self.discover)(&DiscoveryKey::from_fingerprint(&self.credential.cluster_fingerprint())) {
                 Ok(discovered) => discovered,
                 Err(reason) => {
-                    return Err(JoinAttemptError::NoServerDiscovered { searched_place, reason: Some(reason) });
+                    return Err(JoinAttemptError::NoServerDiscovered {
+                        searched_place,
+                        reason: Some(reason.to_string()),
+                    });
                 }
             };
         // A node knows its cluster, so answers of other clusters don't matter.
@@ -247,7 +250,10 @@ impl EnrolmentClient {
             let addresses = match resolve_server(server) {
                 Ok(addresses) => addresses,
                 Err(reason) => {
-                    errors.push(JoinAttemptError::NameNotResolved { name: server.host.clone(), reason });
+                    errors.push(JoinAttemptError::NameNotResolved {
+                        name: server.host.clone(),
+                        reason: reason.to_string(),
+                    });
                     continue;
                 }
             };
@@ -322,18 +328,18 @@ struct AdmissionReply {
 }
 
 /// Resolves a server's addresses. The resolver limits how long a name server may take (resolv.conf(5)).
-pub(crate) fn resolve_server(server: &ServerAddress) -> Result<Vec<SocketAddr>, String> {
+pub(crate) fn resolve_server(server: &ServerAddress) -> Result<Vec<SocketAddr>, HostError> {
     if let Ok(address) = server.host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, server.port)]);
     }
-    let resolved = (server.host.as_str(), server.port).to_socket_addrs().map_err(|error| error.to_string())?;
+    let resolved = (server.host.as_str(), server.port).to_socket_addrs()?;
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in resolved.take(MAX_ADDRESSES_PER_SERVER * 4) {
         if !addresses.contains(&address) && addresses.len() < MAX_ADDRESSES_PER_SERVER {
             addresses.push(address);
         }
     }
-    if addresses.is_empty() { Err("the name server returned none".to_owned()) } else { Ok(addresses) }
+    if addresses.is_empty() { Err(HostError::unexpected("the name server returned none")) } else { Ok(addresses) }
 }
 
 /// Resolves a server's IP addresses. Returns none if its name can't be resolved at the moment.

@@ -24,6 +24,7 @@ use serde_json::Value;
 use tracing::debug;
 use zeroize::Zeroizing;
 
+use crate::host::error::{Context, HostError};
 use crate::host::http;
 
 /// The field manager of the objects that kubeboot applies.
@@ -44,7 +45,7 @@ const MAX_RESPONSE_SIZE: u64 = 32 << 20;
 pub enum ApiError {
     /// The kubeconfig can't be used.
     #[error("the kubeconfig can't be used: {0}")]
-    Kubeconfig(String),
+    Kubeconfig(Box<HostError>),
     /// Nothing answered at the server's address, or what answered is not an API server.
     #[error("no API server answers at {server}: {reason}")]
     Unreachable {
@@ -66,6 +67,10 @@ pub enum ApiError {
 }
 
 impl ApiError {
+    fn invalid_kubeconfig(problem: String) -> Self {
+        ApiError::Kubeconfig(Box::new(HostError::unexpected(problem)))
+    }
+
     /// Returns the HTTP status if the server answered.
     pub fn status(&self) -> Option<u16> {
         match self {
@@ -110,10 +115,11 @@ impl ApiClient {
     }
 
     fn load_kubeconfig(path: &std::path::Path, server: Option<SocketAddr>) -> Result<Self, ApiError> {
-        let failed = |reason: String| ApiError::Kubeconfig(format!("{}: {reason}", path.display()));
-        let text = Zeroizing::new(std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?);
-        let config: Kubeconfig = serde_saphyr::from_str(&text).map_err(|error| failed(error.to_string()))?;
-        let missing = |entry: &str| failed(format!("expected a {entry}, found none"));
+        let failed = |error: HostError| ApiError::Kubeconfig(Box::new(error.context(path.display())));
+        let text = Zeroizing::new(std::fs::read_to_string(path).map_err(|error| failed(error.into()))?);
+        let config: Kubeconfig = serde_saphyr::from_str(&text)
+            .map_err(|error| failed(HostError::unexpected(error.without_snippet().to_string())))?;
+        let missing = |entry: &str| failed(HostError::unexpected(format!("expected a {entry}, found none")));
         let cluster = config.clusters.into_iter().next().ok_or_else(|| missing("cluster"))?.cluster;
         let user = config.users.into_iter().next().ok_or_else(|| missing("user"))?.user;
         let read = |what, inline: &Option<InlineData>, path: &Option<String>| {
@@ -159,11 +165,12 @@ impl ApiClient {
             None => http::configure_tls(roots).with_no_client_auth(),
             Some((chain, key)) => {
                 // The parser's error may quote the key.
-                let key = PrivateKeyDer::from_pem_slice(key)
-                    .map_err(|_| ApiError::Kubeconfig("expected a private key in PEM, found none".to_owned()))?;
+                let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+                    ApiError::invalid_kubeconfig("expected a private key in PEM, found none".to_owned())
+                })?;
                 http::configure_tls(roots)
                     .with_client_auth_cert(parse_certificates(chain, "the client certificate")?, key)
-                    .map_err(|error| ApiError::Kubeconfig(format!("the client's key: {error}")))?
+                    .map_err(|error| ApiError::invalid_kubeconfig(format!("the client's key: {error}")))?
             }
         };
         let mut builder = http::configure_client(tls)
@@ -387,10 +394,13 @@ impl ApiClient {
 }
 
 /// Returns a URL with the name that TLS must verify, and the address to connect to.
-fn resolve_tls_server_name(server: &str, name: &str) -> Result<(String, SocketAddr), String> {
+fn resolve_tls_server_name(server: &str, name: &str) -> Result<(String, SocketAddr), HostError> {
     let address = server.strip_prefix("https://").and_then(|rest| rest.parse::<SocketAddr>().ok());
-    let address = address
-        .ok_or_else(|| format!("tls-server-name needs a server of the form https://ADDRESS:PORT, found {server}"))?;
+    let address = address.ok_or_else(|| {
+        HostError::unexpected(format!(
+            "tls-server-name needs a server of the form https://ADDRESS:PORT, found {server}"
+        ))
+    })?;
     Ok((format!("https://{name}:{}", address.port()), address))
 }
 
@@ -409,9 +419,9 @@ fn not_found_to_none(result: Result<Value, ApiError>) -> Result<Option<Value>, A
 
 fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, ApiError> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let certificates = certificates.map_err(|error| ApiError::Kubeconfig(format!("{what}: {error}")))?;
+    let certificates = certificates.map_err(|error| ApiError::invalid_kubeconfig(format!("{what}: {error}")))?;
     if certificates.is_empty() {
-        return Err(ApiError::Kubeconfig(format!("{what}: expected a certificate in PEM, found none")));
+        return Err(ApiError::invalid_kubeconfig(format!("{what}: expected a certificate in PEM, found none")));
     }
     Ok(certificates)
 }
@@ -466,16 +476,15 @@ fn read_inline_or_file(
     what: &str,
     inline: Option<&InlineData>,
     path: Option<&str>,
-) -> Result<Zeroizing<Vec<u8>>, String> {
+) -> Result<Zeroizing<Vec<u8>>, HostError> {
     match (inline, path) {
         (Some(InlineData(data)), _) => base64::engine::general_purpose::STANDARD
             .decode(data.trim())
             .map(Zeroizing::new)
-            .map_err(|error| format!("{what}-data: {error}")),
-        (None, Some(path)) => {
-            std::fs::read(path).map(Zeroizing::new).map_err(|error| format!("{what} {path}: {error}"))
-        }
-        (None, None) => Err(format!("expected {what} or {what}-data, found neither")),
+            .map_err(HostError::unexpected)
+            .context(format!("{what}-data")),
+        (None, Some(path)) => std::fs::read(path).map(Zeroizing::new).context(format!("{what} {path}")),
+        (None, None) => Err(HostError::unexpected(format!("expected {what} or {what}-data, found neither"))),
     }
 }
 

@@ -11,6 +11,7 @@ use model::disk::gpt::{self, GptPartition};
 use model::disk::{Disk, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
 use nix::sys::stat::{major, minor};
 
+use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
 use crate::host::{files, process};
 
@@ -33,21 +34,20 @@ const REPART_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// The mounted device does not lead to partitions of a disk, or the disk's table can't be read; described in a
 /// message.
-pub fn find_disks_of_mount(system: &SystemRoot, mounted: &Path) -> Result<Vec<Disk>, String> {
-    let metadata = std::fs::metadata(mounted)
-        .map_err(|error| format!("can't read the device of {}: {error}", mounted.display()))?;
+pub fn find_disks_of_mount(system: &SystemRoot, mounted: &Path) -> Result<Vec<Disk>, HostError> {
+    let metadata = std::fs::metadata(mounted).context(format!("can't read the device of {}", mounted.display()))?;
     find_disks_below(system, &format!("{}:{}", major(metadata.dev()), minor(metadata.dev())))
 }
 
 /// Returns the disks below a block device, which is given as `MAJOR:MINOR`.
-fn find_disks_below(system: &SystemRoot, device: &str) -> Result<Vec<Disk>, String> {
-    let failed = |reason: String| format!("can't find the disk that holds the root file system: {reason}");
+fn find_disks_below(system: &SystemRoot, device: &str) -> Result<Vec<Disk>, HostError> {
+    let failed = |error: HostError| error.context("can't find the disk that holds the root file system");
     let folders = find_disk_directories(&system.path("/sys/dev/block").join(device)).map_err(failed)?;
     folders.iter().map(|folder| read_disk(system, folder)).collect()
 }
 
 /// Returns the sysfs directories of the disks below a device.
-fn find_disk_directories(device: &Path) -> Result<BTreeSet<PathBuf>, String> {
+fn find_disk_directories(device: &Path) -> Result<BTreeSet<PathBuf>, HostError> {
     let mut devices = vec![resolve_link(device)?];
     let mut disks = BTreeSet::new();
     for _ in 0..MAX_DEVICES {
@@ -62,27 +62,27 @@ fn find_disk_directories(device: &Path) -> Result<BTreeSet<PathBuf>, String> {
             disks.insert(disk.to_owned());
         } else {
             let name = device.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            return Err(format!("expected partitions of a disk below it, found {name}"));
+            return Err(HostError::unexpected(format!("expected partitions of a disk below it, found {name}")));
         }
     }
-    Err(format!("expected at most {MAX_DEVICES} devices below it, found more"))
+    Err(HostError::unexpected(format!("expected at most {MAX_DEVICES} devices below it, found more")))
 }
 
-fn resolve_link(link: &Path) -> Result<PathBuf, String> {
-    std::fs::canonicalize(link).map_err(|error| format!("can't follow {}: {error}", link.display()))
+fn resolve_link(link: &Path) -> Result<PathBuf, HostError> {
+    std::fs::canonicalize(link).context(format!("can't follow {}", link.display()))
 }
 
 fn is_partition(folder: &Path) -> bool {
     files::exists(&folder.join("partition"))
 }
 
-fn read_disk(system: &SystemRoot, folder: &Path) -> Result<Disk, String> {
+fn read_disk(system: &SystemRoot, folder: &Path) -> Result<Disk, HostError> {
     let device = read_device_name(folder)?;
     let block_size = read_number(&folder.join("queue/logical_block_size"))?;
     let table = read_partition_table(&system.path("/dev").join(&device), block_size)
-        .map_err(|reason| format!("the partition table of {device} can't be read: {reason}"))?;
+        .context(format!("the partition table of {device} can't be read"))?;
     let mut partitions = Vec::new();
-    let entries = files::list_directory(folder).map_err(|error| format!("can't list {}: {error}", folder.display()))?;
+    let entries = files::list_directory(folder).context(format!("can't list {}", folder.display()))?;
     for entry in entries.iter().filter(|entry| is_partition(entry)) {
         let start = read_number(&entry.join("start"))?.saturating_mul(SYSFS_SECTOR_SIZE);
         let bytes = read_number(&entry.join("size"))?.saturating_mul(SYSFS_SECTOR_SIZE);
@@ -97,32 +97,38 @@ fn read_disk(system: &SystemRoot, folder: &Path) -> Result<Disk, String> {
 }
 
 /// Reads the partitions from a disk's table. `block_size` is the size of the disk's logical blocks in bytes.
-fn read_partition_table(device: &Path, block_size: u64) -> Result<Vec<GptPartition>, String> {
+fn read_partition_table(device: &Path, block_size: u64) -> Result<Vec<GptPartition>, HostError> {
     let length = usize::try_from(block_size).ok();
     let length = length.filter(|_| (SYSFS_SECTOR_SIZE..=MAX_BLOCK_SIZE).contains(&block_size));
-    let length = length.ok_or_else(|| format!("its blocks have {block_size} bytes"))?;
-    let file = File::open(device).map_err(|error| error.to_string())?;
+    let length = length.ok_or_else(|| HostError::unexpected(format!("its blocks have {block_size} bytes")))?;
+    let file = File::open(device)?;
     let read = |offset: u64, length: usize| {
         let mut bytes = vec![0; length];
-        file.read_exact_at(&mut bytes, offset).map(|()| bytes).map_err(|error| error.to_string())
+        file.read_exact_at(&mut bytes, offset).map(|()| bytes).map_err(HostError::from)
     };
-    let header = gpt::parse_header(&read(block_size, length)?)?;
+    let header = gpt::parse_header(&read(block_size, length)?).map_err(HostError::unexpected)?;
     gpt::parse_partitions(&header, &read(header.list_lba.saturating_mul(block_size), header.list_length)?)
+        .map_err(HostError::unexpected)
 }
 
 /// Returns the device's name below `/dev`.
-fn read_device_name(folder: &Path) -> Result<String, String> {
+fn read_device_name(folder: &Path) -> Result<String, HostError> {
     let text = read_text(&folder.join("uevent"))?;
     let name = text.lines().find_map(|line| line.strip_prefix("DEVNAME="));
-    name.map(str::to_owned).ok_or_else(|| format!("expected DEVNAME in {}/uevent, found none", folder.display()))
+    name.map(str::to_owned)
+        .ok_or_else(|| HostError::unexpected(format!("expected DEVNAME in {}/uevent, found none", folder.display())))
 }
 
-fn read_number(path: &Path) -> Result<u64, String> {
-    read_text(path)?.trim().parse().map_err(|error| format!("expected a number in {}: {error}", path.display()))
+fn read_number(path: &Path) -> Result<u64, HostError> {
+    read_text(path)?
+        .trim()
+        .parse()
+        .map_err(HostError::unexpected)
+        .context(format!("expected a number in {}", path.display()))
 }
 
-fn read_text(path: &Path) -> Result<String, String> {
-    std::fs::read_to_string(path).map_err(|error| format!("can't read {}: {error}", path.display()))
+fn read_text(path: &Path) -> Result<String, HostError> {
+    std::fs::read_to_string(path).context(format!("can't read {}", path.display()))
 }
 
 /// Checks the ext4 file system on `device` as the kernel command line requests. The output of e2fsck goes to the
@@ -149,26 +155,26 @@ pub fn check_file_system(device: &Path, command_line: &str) -> Result<FsckOutcom
 /// bytes. This happens after the disk was enlarged, and systemd-repart has extended the partition.
 ///
 /// # Errors
-/// The device can't be read or has no ext4 file system; described in a message.
-pub fn can_grow(device: &Path, partition_length: u64) -> Result<bool, String> {
+/// The device can't be read or has no ext4 file system.
+pub fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError> {
     let mut superblock = [0; ext4::SUPERBLOCK_BYTES];
     let read = File::open(device).and_then(|file| file.read_exact_at(&mut superblock, ext4::SUPERBLOCK_OFFSET));
-    read.map_err(|error| format!("can't read {}: {error}", device.display()))?;
+    read.context(format!("can't read {}", device.display()))?;
     let length = ext4::parse_length(&superblock);
     length
         .map(|length| length < partition_length)
-        .ok_or_else(|| format!("{} has no ext4 file system", device.display()))
+        .ok_or_else(|| HostError::unexpected(format!("{} has no ext4 file system", device.display())))
 }
 
 /// Grows the file system mounted at `mounted` to the end of its partition.
 ///
 /// # Errors
 /// The message of systemd-growfs.
-pub fn grow_file_system(mounted: &Path) -> Result<(), String> {
+pub fn grow_file_system(mounted: &Path) -> Result<(), HostError> {
     let mounted = mounted.to_string_lossy();
     process::run_program("/usr/lib/systemd/systemd-growfs", &[&mounted], GROW_TIMEOUT)
         .map(drop)
-        .map_err(|failure| failure.to_string())
+        .map_err(HostError::from)
 }
 
 /// Returns why systemd-repart does not create the missing partitions, in its own words. The dry run changes nothing.
@@ -291,9 +297,9 @@ mod tests {
         machine.add_disk(VDA_PATH, "vda", "", &[]);
         machine.add_device_link("254:0", VDA_PATH);
         let error = find_disks_below(&machine.root(), "254:0").unwrap_err();
-        assert!(error.ends_with(": expected partitions of a disk below it, found vda"), "{error}");
+        assert!(error.to_string().ends_with(": expected partitions of a disk below it, found vda"), "{error}");
         assert!(
-            find_disks_below(&machine.root(), "0:25").unwrap_err().contains("can't follow"),
+            find_disks_below(&machine.root(), "0:25").unwrap_err().to_string().contains("can't follow"),
             "a tmpfs has no device"
         );
     }
@@ -307,11 +313,12 @@ mod tests {
         damaged[600] ^= 1;
         machine.write_file("/dev/vda", &damaged);
         let error = find_disks_below(&machine.root(), "254:2").unwrap_err();
-        assert_eq!(error, "the partition table of vda can't be read: the checksum of its header is wrong");
+        assert_eq!(error.to_string(), "the partition table of vda can't be read: the checksum of its header is wrong");
         machine.write_file("/dev/vda", &whole[..2000]);
         assert!(
             find_disks_below(&machine.root(), "254:2")
                 .unwrap_err()
+                .to_string()
                 .starts_with("the partition table of vda can't be read: ")
         );
         // The kernel reports another start of the partition than the table, so the table's label does not apply to
@@ -335,6 +342,6 @@ mod tests {
     fn device_loop_is_an_error() {
         let machine = FakeSysfs::new();
         machine.add_verity_device(&["/sys/devices/virtual/block/dm-0"]);
-        assert!(find_disks_below(&machine.root(), "253:0").unwrap_err().contains("at most 16"));
+        assert!(find_disks_below(&machine.root(), "253:0").unwrap_err().to_string().contains("at most 16"));
     }
 }

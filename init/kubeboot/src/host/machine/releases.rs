@@ -11,6 +11,7 @@ use model::slots::StagedFileState;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
+use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::root::SystemRoot;
 
@@ -65,11 +66,10 @@ pub fn find_lowest_allowed_release(root: &SystemRoot, keys: &ReleaseKeys) -> io:
 ///
 /// # Errors
 /// A message: the file is missing, contains no key, or has an invalid line.
-pub fn load_release_keys(root: &SystemRoot) -> Result<ReleaseKeys, String> {
-    let describe_error = |reason: String| format!("{}: {reason}. Fix: rebuild the image", paths::RELEASE_KEYS);
-    let text =
-        std::fs::read_to_string(root.path(paths::RELEASE_KEYS)).map_err(|error| describe_error(error.to_string()))?;
-    ReleaseKeys::parse(&text).map_err(|error| describe_error(error.to_string()))
+pub fn load_release_keys(root: &SystemRoot) -> Result<ReleaseKeys, HostError> {
+    let describe_error = |error: HostError| error.context(paths::RELEASE_KEYS).advise("Fix: rebuild the image");
+    let text = std::fs::read_to_string(root.path(paths::RELEASE_KEYS)).map_err(|error| describe_error(error.into()))?;
+    ReleaseKeys::parse(&text).map_err(|error| describe_error(HostError::unexpected(error)))
 }
 
 /// The description of an OS image, in [`paths::OS_IMAGE_INFO`].
@@ -86,7 +86,7 @@ struct OsImageInfo {
 ///
 /// # Errors
 /// A message: the file is missing, or has no `level`.
-pub fn read_os_level(root: &SystemRoot) -> Result<u32, String> {
+pub fn read_os_level(root: &SystemRoot) -> Result<u32, HostError> {
     read_os_image_info(root).map(|os| os.level)
 }
 
@@ -95,9 +95,9 @@ pub fn has_shell(root: &SystemRoot) -> bool {
     read_os_image_info(root).is_ok_and(|os| os.shell)
 }
 
-fn read_os_image_info(root: &SystemRoot) -> Result<OsImageInfo, String> {
-    let describe_error = |reason: String| format!("{}: {reason}. Fix: rebuild the image", paths::OS_IMAGE_INFO);
+fn read_os_image_info(root: &SystemRoot) -> Result<OsImageInfo, HostError> {
+    let describe_error = |error: HostError| error.context(paths::OS_IMAGE_INFO).advise("Fix: rebuild the image");
     let text =
-        std::fs::read_to_string(root.path(paths::OS_IMAGE_INFO)).map_err(|error| describe_error(error.to_string()))?;
-    toml::from_str(&text).map_err(|error| describe_error(error.message().to_owned()))
+        std::fs::read_to_string(root.path(paths::OS_IMAGE_INFO)).map_err(|error| describe_error(error.into()))?;
+    toml::from_str(&text).map_err(|error| describe_error(HostError::unexpected(error.message())))
 }

@@ -14,6 +14,7 @@ use protocol::mesh::gossip_key_refresh::{GossipKeyRefresh, is_isolated};
 use tracing::info;
 
 use crate::host::enrolment::store::ConfigMapApi;
+use crate::host::error::HostError;
 use crate::host::mesh::publisher::RecordPublisher;
 use crate::host::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, disk, start_mesh};
 use crate::host::node::ThisNode;
@@ -47,7 +48,7 @@ impl MeshController {
     ///
     /// # Errors
     /// The cluster record is damaged, or the thread can't be started.
-    pub fn new(root: &SystemRoot, this_node: &ThisNode) -> Result<Self, String> {
+    pub fn new(root: &SystemRoot, this_node: &ThisNode) -> Result<Self, HostError> {
         let handle = start_mesh(DriverConfig::for_node(root, this_node)?)?;
         let mut controller = MeshController {
             root: root.clone(),
@@ -100,7 +101,7 @@ impl MeshController {
         &mut self,
         servers: Option<&ApiEndpoints>,
         objects: &dyn ConfigMapApi,
-    ) -> Result<(), String> {
+    ) -> Result<(), HostError> {
         self.publisher.publish(&self.handle, servers, &collect_settings_keys(&self.this_node.settings), objects)
     }
 
@@ -151,7 +152,7 @@ impl MeshController {
         self.handle.send_command(MeshCommand::CheckKeyOnDisk);
     }
 
-    fn fetch_mesh_key(&self, servers: Vec<ServerAddress>) -> Result<(), String> {
+    fn fetch_mesh_key(&self, servers: Vec<ServerAddress>) -> Result<(), HostError> {
         if !self.this_node.is_control_plane() {
             return renewal::refresh_api_endpoints(&self.root, &self.this_node);
         }

@@ -14,6 +14,7 @@ use protocol::mesh::store::RecordStore;
 use protocol::mesh::{MeshKey, disk_format, publish};
 use zeroize::Zeroizing;
 
+use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
 
@@ -26,12 +27,13 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(15);
 ///
 /// # Errors
 /// The file does not exist, can't be read, or is damaged.
-pub fn read_mesh_key(root: &SystemRoot) -> Result<MeshKey, String> {
+pub fn read_mesh_key(root: &SystemRoot) -> Result<MeshKey, HostError> {
     match files::read_optional(&root.path(paths::MESH_KEY)) {
         Ok(Some(bytes)) => disk_format::decode_key(&Zeroizing::new(bytes))
-            .map_err(|reason| format!("the mesh key in {} is damaged: {reason}", paths::MESH_KEY)),
-        Ok(None) => Err(format!("{} does not exist", paths::MESH_KEY)),
-        Err(error) => Err(format!("read {}: {error}", paths::MESH_KEY)),
+            .map_err(HostError::unexpected)
+            .context(format!("the mesh key in {} is damaged", paths::MESH_KEY)),
+        Ok(None) => Err(HostError::unexpected(format!("{} does not exist", paths::MESH_KEY))),
+        Err(error) => Err(error).context(format!("read {}", paths::MESH_KEY)),
     }
 }
 
@@ -44,9 +46,9 @@ pub fn is_newer_mesh_key(root: &SystemRoot, key: &MeshKey) -> bool {
 ///
 /// # Errors
 /// The file can't be written. The old key is then unchanged.
-pub fn write_mesh_key(root: &SystemRoot, key: &MeshKey) -> Result<(), String> {
+pub fn write_mesh_key(root: &SystemRoot, key: &MeshKey) -> Result<(), HostError> {
     let written = files::write_atomic(&root.path(paths::MESH_KEY), &disk_format::encode_key(key), 0o600);
-    written.map_err(|error| format!("write {}: {error}. The old mesh key is unchanged", paths::MESH_KEY))
+    written.context(format!("write {}", paths::MESH_KEY)).advise("The old mesh key is unchanged")
 }
 
 /// Increments the generation, which counts the starts of the mesh, and returns it. The new generation is on disk
@@ -54,8 +56,10 @@ pub fn write_mesh_key(root: &SystemRoot, key: &MeshKey) -> Result<(), String> {
 ///
 /// # Errors
 /// The file can't be read or written.
-pub fn increment_generation(root: &SystemRoot) -> Result<u32, String> {
-    let failed = |error: io::Error| format!("count the mesh's starts in {}: {error}", paths::MESH_GENERATION);
+pub fn increment_generation(root: &SystemRoot) -> Result<u32, HostError> {
+    let failed = |error: io::Error| {
+        HostError::from(error).context(format!("count the mesh's starts in {}", paths::MESH_GENERATION))
+    };
     let folder = root.path(paths::MESH_STATE);
     files::create_directory(&folder, 0o700).and_then(|()| files::sync_parent(&folder)).map_err(failed)?;
     let bytes = files::read_optional(&root.path(paths::MESH_GENERATION)).map_err(failed)?;
@@ -69,11 +73,10 @@ pub fn increment_generation(root: &SystemRoot) -> Result<u32, String> {
 ///
 /// # Errors
 /// The file can't be written.
-pub fn write_generation(root: &SystemRoot, generation: u32) -> Result<(), String> {
+pub fn write_generation(root: &SystemRoot, generation: u32) -> Result<(), HostError> {
     let text = disk_format::encode_generation(generation);
     let written = files::write_atomic(&root.path(paths::MESH_GENERATION), text.as_bytes(), 0o600);
-    written
-        .map_err(|error| format!("write {}: {error}. The mesh stays at the generation before", paths::MESH_GENERATION))
+    written.context(format!("write {}", paths::MESH_GENERATION)).advise("The mesh stays at the generation before")
 }
 
 /// Reads every record, in its signed form. Skips files that can't be read or are too long for a record, because
@@ -81,11 +84,11 @@ pub fn write_generation(root: &SystemRoot, generation: u32) -> Result<(), String
 ///
 /// # Errors
 /// The directory can't be listed.
-pub fn read_records(root: &SystemRoot) -> Result<Vec<Vec<u8>>, String> {
+pub fn read_records(root: &SystemRoot) -> Result<Vec<Vec<u8>>, HostError> {
     let files = match files::list_directory(&root.path(paths::MESH_STATE)) {
         Ok(files) => files,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(format!("list the mesh's records in {}: {error}", paths::MESH_STATE)),
+        Err(error) => return Err(error).context(format!("list the mesh's records in {}", paths::MESH_STATE)),
     };
     let is_record = |file: &PathBuf| file.extension().is_some_and(|extension| extension == RECORD_EXTENSION);
     let fits = |file: &PathBuf| std::fs::metadata(file).is_ok_and(|metadata| metadata.len() <= MAX_RECORD as u64);
@@ -184,10 +187,10 @@ fn collect_admin_records(records: &[Vec<u8>], is_verified: impl Fn(&Record) -> b
 ///
 /// # Errors
 /// The file can't be written. The older record is then unchanged.
-pub fn write_record(root: &SystemRoot, record: &Record) -> Result<(), String> {
+pub fn write_record(root: &SystemRoot, record: &Record) -> Result<(), HostError> {
     let path = format!("{}/{:016x}.{RECORD_EXTENSION}", paths::MESH_STATE, record.id().0);
     let written = files::write_atomic(&root.path(&path), &record.bytes(), 0o600);
-    written.map_err(|error| format!("write {path}: {error}. The old file is unchanged"))
+    written.context(format!("write {path}")).advise("The old file is unchanged")
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use tracing::{debug, info};
 use zeroize::Zeroizing;
 
 use crate::host::enrolment::issue;
+use crate::host::error::{Context, HostError};
 use crate::host::mesh::members_socket::MembersSocket;
 use crate::host::mesh::signer::RecordSigner;
 use crate::host::mesh::stream::StreamEvent;
@@ -93,19 +94,18 @@ pub struct MeshDriver<'a> {
 
 /// Loads the cluster's statement about this node's key. A worker got it at enrolment; a control plane signs its
 /// own with the cluster's identity key.
-fn load_statement(config: &DriverConfig, node_key: &Ed25519Key) -> Result<NodeStatement, String> {
-    let consequence = "until this node has a statement from the cluster, it gets newer mesh keys only by enrolment";
+fn load_statement(config: &DriverConfig, node_key: &Ed25519Key) -> Result<NodeStatement, HostError> {
+    let consequence = "Until this node has a statement from the cluster, it gets newer mesh keys only by enrolment";
     let root = &config.root;
     if config.is_control_plane {
         let (name, address) = (config.node_name.clone(), config.address.ip());
         let node = NodeRecord { name, role: NodeRole::ControlPlane, public_key: node_key.public_key(), address };
-        let identity_key =
-            issue::load_ed25519_key(root, paths::IDENTITY_KEY).map_err(|reason| format!("{reason}: {consequence}"))?;
+        let identity_key = issue::load_ed25519_key(root, paths::IDENTITY_KEY).advise(consequence)?;
         return Ok(NodeStatement::issue(&config.cluster_id, &node, clock::unix_seconds(), &identity_key));
     }
     let contents = files::read_optional(&root.path(paths::WORKER_STATEMENT)).ok().flatten();
     let statement = contents.and_then(|contents| NodeStatement::parse_file(&contents).ok());
-    statement.ok_or_else(|| format!("{} can't be read: {consequence}", paths::WORKER_STATEMENT))
+    statement.ok_or_else(|| HostError::unexpected(format!("{} can't be read. {consequence}", paths::WORKER_STATEMENT)))
 }
 
 fn to_mesh_time(now: Duration) -> Time {
@@ -117,24 +117,22 @@ impl<'a> MeshDriver<'a> {
     ///
     /// # Errors
     /// A file is missing or damaged, or a port is in use.
-    pub async fn start(config: &'a DriverConfig, shared: Arc<SharedState>) -> Result<Self, String> {
+    pub async fn start(config: &'a DriverConfig, shared: Arc<SharedState>) -> Result<Self, HostError> {
         let root = &config.root;
         let pem = files::read_optional(&root.path(paths::NODE_KEY));
-        let pem = pem.map_err(|error| format!("read {}: {error}", paths::NODE_KEY))?.map(Zeroizing::new);
-        let pem = pem.ok_or_else(|| format!("{} does not exist", paths::NODE_KEY))?;
-        let key_error = |error: keys::KeyError| format!("{}: {error}", paths::NODE_KEY);
+        let pem = pem.context(format!("read {}", paths::NODE_KEY))?.map(Zeroizing::new);
+        let pem = pem.ok_or_else(|| HostError::unexpected(format!("{} does not exist", paths::NODE_KEY)))?;
+        let key_error = |error: keys::KeyError| HostError::from(error).context(paths::NODE_KEY);
         let node_key = Ed25519Key::load(&pem).map_err(key_error)?;
         let tls = MeshTlsConfig::new(&keys::decode_pem_key(&pem).map_err(key_error)?)?;
         let mesh_key = disk::read_mesh_key(root)?;
         let statement = load_statement(config, &node_key);
         let address = config.address;
-        let udp_socket = UdpSocket::bind(address).await.map_err(|error| format!("listen on UDP {address}: {error}"))?;
+        let udp_socket = UdpSocket::bind(address).await.context(format!("listen on UDP {address}"))?;
         let streams = derive_stream_address(address);
-        let tcp_listener =
-            TcpListener::bind(streams).await.map_err(|error| format!("listen on TCP {streams}: {error}"))?;
+        let tcp_listener = TcpListener::bind(streams).await.context(format!("listen on TCP {streams}"))?;
         let opened = MembersSocket::new(&config.members_socket);
-        let members_socket =
-            opened.map_err(|error| format!("listen at {}: {error}", config.members_socket.display()))?;
+        let members_socket = opened.context(format!("listen at {}", config.members_socket.display()))?;
         let node = LocalNode {
             node_key: node_key.public_key(),
             address,
@@ -153,10 +151,11 @@ impl<'a> MeshDriver<'a> {
             records: disk::read_records(root)?,
         };
         let mesh = Mesh::new(to_mesh_time(clock::monotonic()), mesh_config);
-        let mesh =
-            mesh.map_err(|reason| format!("the mesh can't announce this node ({}): {reason}", config.node_name))?;
+        let mesh = mesh
+            .map_err(HostError::unexpected)
+            .context(format!("the mesh can't announce this node ({})", config.node_name))?;
         // Packets are sent without waiting, which fails until tokio has seen the socket writable once.
-        udp_socket.writable().await.map_err(|error| format!("send from UDP {address}: {error}"))?;
+        udp_socket.writable().await.context(format!("send from UDP {address}"))?;
         let streams = MeshStreams::new(tls, address.ip());
         Ok(MeshDriver {
             config,
@@ -182,7 +181,7 @@ impl<'a> MeshDriver<'a> {
     ///
     /// # Errors
     /// A generation can't be saved.
-    pub async fn run(mut self, commands: &mut Receiver<MeshCommand>) -> Result<DriverExit, String> {
+    pub async fn run(mut self, commands: &mut Receiver<MeshCommand>) -> Result<DriverExit, HostError> {
         // The actions that are due at the start come with the first event.
         self.process_event(MeshEvent::Tick)?;
         self.update_seeds()?;
@@ -235,7 +234,7 @@ impl<'a> MeshDriver<'a> {
     }
 
     /// Tells the mesh where to look for members, if the addresses have changed.
-    fn update_seeds(&mut self) -> Result<(), String> {
+    fn update_seeds(&mut self) -> Result<(), HostError> {
         let seeds = self.shared.seeds().clone();
         if seeds != self.seeds {
             self.process_event(MeshEvent::Join(&seeds))?;
@@ -244,7 +243,7 @@ impl<'a> MeshDriver<'a> {
         Ok(())
     }
 
-    fn handle_stream_event(&mut self, stream: StreamId, event: &StreamEvent) -> Result<(), String> {
+    fn handle_stream_event(&mut self, stream: StreamId, event: &StreamEvent) -> Result<(), HostError> {
         let event = match event {
             StreamEvent::Opened => MeshEvent::StreamOpened(stream),
             StreamEvent::Accepted(peer) => {
@@ -258,12 +257,12 @@ impl<'a> MeshDriver<'a> {
     }
 
     /// Passes an event to the mesh and executes the actions that it returns.
-    fn process_event(&mut self, event: MeshEvent<'_>) -> Result<(), String> {
+    fn process_event(&mut self, event: MeshEvent<'_>) -> Result<(), HostError> {
         let actions = self.mesh.handle_event(to_mesh_time(clock::monotonic()), event);
         actions.into_iter().try_for_each(|action| self.execute_action(action))
     }
 
-    fn execute_action(&mut self, action: MeshAction) -> Result<(), String> {
+    fn execute_action(&mut self, action: MeshAction) -> Result<(), HostError> {
         let root = &self.config.root;
         match action {
             // The mesh tolerates lost packets, so a failed send needs no handling.
@@ -320,7 +319,7 @@ impl<'a> MeshDriver<'a> {
         self.wake_at = Time::MAX;
     }
 
-    fn execute_command(&mut self, command: MeshCommand) -> Result<Option<DriverExit>, String> {
+    fn execute_command(&mut self, command: MeshCommand) -> Result<Option<DriverExit>, HostError> {
         match command {
             MeshCommand::Publish(facts) => self.publish_facts(&facts)?,
             MeshCommand::RotateKey(epoch) => self.rotate_mesh_key(epoch)?,
@@ -336,14 +335,14 @@ impl<'a> MeshDriver<'a> {
         Ok(None)
     }
 
-    fn publish_facts(&mut self, facts: &ClusterFacts) -> Result<(), String> {
+    fn publish_facts(&mut self, facts: &ClusterFacts) -> Result<(), HostError> {
         for record in publish::plan_records(self.mesh.records(), facts, self.mesh.me().id, clock::unix_seconds()) {
             self.sign_and_publish(record)?;
         }
         Ok(())
     }
 
-    fn rotate_mesh_key(&mut self, epoch: u64) -> Result<(), String> {
+    fn rotate_mesh_key(&mut self, epoch: u64) -> Result<(), HostError> {
         if epoch <= self.mesh.key_epoch() {
             return Ok(());
         }
@@ -355,12 +354,11 @@ impl<'a> MeshDriver<'a> {
     }
 
     /// Signs and publishes a record. Returns `false` if it can't be signed because the identity key is not available.
-    fn sign_and_publish(&mut self, record: UnsignedRecord) -> Result<bool, String> {
+    fn sign_and_publish(&mut self, record: UnsignedRecord) -> Result<bool, HostError> {
         let now = clock::unix_seconds();
         if self.record_signer.as_ref().is_none_or(|signer| !signer.is_usable_at(now)) {
             let created = RecordSigner::new(&self.config.root, self.config.cluster_id, self.mesh.me().id, now);
-            self.record_signer =
-                created.map_err(|reason| log_error(Err(format!("no record can be signed: {reason}")))).ok();
+            self.record_signer = created.map_err(|error| log_error(Err(error.context("no record can be signed")))).ok();
         }
         let Some(signer) = &self.record_signer else { return Ok(false) };
         let signed = signer.sign(record, now).bytes();
@@ -404,7 +402,7 @@ impl<'a> MeshDriver<'a> {
 }
 
 /// Logs an error of a file operation. The mesh keeps using the data that could not be written until this process ends.
-fn log_error(result: Result<(), String>) {
+fn log_error(result: Result<(), HostError>) {
     if let Err(reason) = result {
         info!("mesh: {reason}");
     }

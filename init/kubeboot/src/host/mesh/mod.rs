@@ -27,6 +27,7 @@ use protocol::mesh::publish::{ClusterFacts, KnownAdmins};
 use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
+use crate::host::error::{Context, HostError};
 use crate::host::mesh::driver::{DriverExit, MeshDriver};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
@@ -59,11 +60,13 @@ impl DriverConfig {
     ///
     /// # Errors
     /// The cluster record contains an invalid id.
-    pub fn for_node(root: &SystemRoot, this_node: &ThisNode) -> Result<Self, String> {
+    pub fn for_node(root: &SystemRoot, this_node: &ThisNode) -> Result<Self, HostError> {
         let cluster_id = model::cluster_records::objects::decode_hex(&this_node.cluster.id);
         Ok(DriverConfig {
             root: root.clone(),
-            cluster_id: cluster_id.ok_or_else(|| format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD))?,
+            cluster_id: cluster_id.ok_or_else(|| {
+                HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD))
+            })?,
             identity_key: this_node.cluster.identity_public_key(),
             node_name: this_node.node.name.clone(),
             address: SocketAddr::new(this_node.node.address, PORT),
@@ -179,13 +182,13 @@ impl MeshHandle {
 ///
 /// # Errors
 /// The thread can't be started.
-pub fn start_mesh(config: DriverConfig) -> Result<MeshHandle, String> {
+pub fn start_mesh(config: DriverConfig) -> Result<MeshHandle, HostError> {
     let status = Mutex::new(MeshStatus { last_heard: clock::monotonic(), ..MeshStatus::default() });
     let shared = Arc::new(SharedState { status, ..SharedState::default() });
     let (commands, mut received_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let thread_state = shared.clone();
     spawn_thread("mesh", move || supervise_driver(&config, &mut received_commands, &thread_state))
-        .map_err(|error| format!("start a thread for the mesh: {error}"))?;
+        .context("start a thread for the mesh")?;
     Ok(MeshHandle { commands, shared })
 }
 
@@ -193,7 +196,7 @@ pub fn start_mesh(config: DriverConfig) -> Result<MeshHandle, String> {
 fn supervise_driver(config: &DriverConfig, commands: &mut mpsc::Receiver<MeshCommand>, shared: &Arc<SharedState>) {
     let run_driver = || {
         // Dropping the runtime closes all streams of this run.
-        let runtime = build_runtime().map_err(|error| format!("watch the mesh's sockets: {error}"))?;
+        let runtime = build_runtime().context("watch the mesh's sockets")?;
         match runtime.block_on(async { MeshDriver::start(config, shared.clone()).await?.run(commands).await })? {
             DriverExit::HandleDropped => Ok(ControlFlow::Break(())),
             DriverExit::NewerKeyOnDisk => {

@@ -15,6 +15,7 @@ use tracing::info;
 
 use crate::host::clock;
 use crate::host::enrolment::store::ConfigMapApi;
+use crate::host::error::HostError;
 use crate::host::mesh::{MeshCommand, MeshHandle};
 
 /// Publishes the cluster's facts in the mesh. Its state lasts from one round to the next.
@@ -44,7 +45,7 @@ impl RecordPublisher {
         servers: Option<&ApiEndpoints>,
         settings_keys: &[String],
         objects: &dyn ConfigMapApi,
-    ) -> Result<(), String> {
+    ) -> Result<(), HostError> {
         let record_changes = handle.status().record_changes;
         self.settled_at = None;
         let (removed, admins) = (list_removed_nodes(objects)?, Some(collect_admin_keys(settings_keys, objects)?));
@@ -65,13 +66,15 @@ impl RecordPublisher {
         handle: &MeshHandle,
         removed: &BTreeSet<NodeId>,
         objects: &dyn ConfigMapApi,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, HostError> {
         let key_epoch = handle.status().key_epoch;
         if key_epoch == 0 {
             return Ok(false);
         }
         let rotation = match objects.send_request(&ApiRequest::Get(key_rotation::CONFIG_MAP_NAME.to_owned()))? {
-            ApiResponse::Object(Some(object)) => KeyRotation::from_config_map(&object)?,
+            ApiResponse::Object(Some(object)) => {
+                KeyRotation::from_config_map(&object).map_err(HostError::unexpected)?
+            }
             _ => KeyRotation::default(),
         };
         let save = |rotation: &KeyRotation| {
@@ -101,11 +104,11 @@ impl RecordPublisher {
 }
 
 /// Collects the admins' keys from the cluster and the settings. Damaged objects are skipped, as elsewhere.
-fn collect_admin_keys(settings_keys: &[String], objects: &dyn ConfigMapApi) -> Result<PublishedAdminKeys, String> {
+fn collect_admin_keys(settings_keys: &[String], objects: &dyn ConfigMapApi) -> Result<PublishedAdminKeys, HostError> {
     let ApiResponse::List(list) =
         objects.send_request(&ApiRequest::ListByLabel(objects::KIND_LABEL, ADMIN_KIND.to_owned()))?
     else {
-        return Err("list the cluster's admins: the API returned an unexpected response".to_owned());
+        return Err(HostError::unexpected("list the cluster's admins: the API returned an unexpected response"));
     };
     let recorded: Vec<AdminObject> =
         list.iter().filter_map(|object| AdminObject::from_config_map(object).ok()).collect();
@@ -118,7 +121,7 @@ fn collect_admin_keys(settings_keys: &[String], objects: &dyn ConfigMapApi) -> R
 
 /// Lists the node keys that were removed from the cluster. Objects whose name does not have kubeboot's format are
 /// skipped.
-fn list_removed_nodes(objects: &dyn ConfigMapApi) -> Result<BTreeSet<NodeId>, String> {
+fn list_removed_nodes(objects: &dyn ConfigMapApi) -> Result<BTreeSet<NodeId>, HostError> {
     match objects.send_request(&ApiRequest::ListByLabel(objects::KIND_LABEL, objects::REMOVAL_KIND.to_owned()))? {
         ApiResponse::List(list) => Ok(list.iter().filter_map(objects::read_removed_key).map(NodeId).collect()),
         _ => Ok(BTreeSet::new()),

@@ -8,6 +8,7 @@ use protocol::mesh::record::SignerCertificate;
 use protocol::mesh::{NodeId, Record};
 
 use crate::host::enrolment::issue;
+use crate::host::error::HostError;
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::root::SystemRoot;
 
@@ -24,10 +25,10 @@ impl RecordSigner {
     ///
     /// # Errors
     /// The identity key can't be read, or no key can be generated.
-    pub fn new(root: &SystemRoot, cluster_id: [u8; 16], node: NodeId, now: UnixSeconds) -> Result<Self, String> {
+    pub fn new(root: &SystemRoot, cluster_id: [u8; 16], node: NodeId, now: UnixSeconds) -> Result<Self, HostError> {
         let identity = issue::load_ed25519_key(root, paths::IDENTITY_KEY)?;
-        let pem = keys::generate_ed25519_key().map_err(|error| error.to_string())?;
-        let record_key = Ed25519Key::load(pem.as_bytes()).map_err(|error| error.to_string())?;
+        let pem = keys::generate_ed25519_key()?;
+        let record_key = Ed25519Key::load(pem.as_bytes())?;
         let certificate = certify_record_key(&cluster_id, node, record_key.public_key(), now, &identity);
         Ok(RecordSigner { cluster_id, record_key, certificate })
     }

@@ -150,7 +150,8 @@ impl TestNode {
 
     fn expect_key_epoch(&self, epoch: u64) {
         self.wait_until(&format!("the mesh key of epoch {epoch}, on disk too"), |node| {
-            let (in_use, on_disk) = (node.status().key_epoch, disk::read_mesh_key(&node.root)?.epoch);
+            let (in_use, on_disk) =
+                (node.status().key_epoch, disk::read_mesh_key(&node.root).map_err(|error| error.to_string())?.epoch);
             if (in_use, on_disk) == (epoch, epoch) {
                 Ok(())
             } else {

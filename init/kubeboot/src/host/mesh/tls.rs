@@ -18,6 +18,7 @@ use rustls::{
 };
 
 use crate::host::enrolment::tls::build_crypto_provider;
+use crate::host::error::{Context, HostError};
 
 /// The protocol name that both sides negotiate (ALPN, RFC 7301).
 const ALPN_PROTOCOL: &[u8] = b"kubeboot-mesh/1";
@@ -37,8 +38,8 @@ impl MeshTlsConfig {
     ///
     /// # Errors
     /// The crypto provider rejects the key.
-    pub fn new(node_key: &[u8]) -> Result<Self, String> {
-        MeshTlsConfig::build(node_key).map_err(|error| format!("prepare TLS for the mesh: {error}"))
+    pub fn new(node_key: &[u8]) -> Result<Self, HostError> {
+        MeshTlsConfig::build(node_key).map_err(HostError::unexpected).context("prepare TLS for the mesh")
     }
 
     fn build(node_key: &[u8]) -> Result<Self, Error> {

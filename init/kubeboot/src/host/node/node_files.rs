@@ -10,12 +10,13 @@ use model::certificates::{AdminKey, CertificateAuthority, UnixSeconds, admin};
 use model::cluster_records::objects::encode_hex;
 use model::kubernetes::{self, RenderContext, RenderedFile, static_pods};
 use model::paths;
-use model::plan::{self, ControlPlaneSpec, ObservedFiles, PlanStep, StateError};
+use model::plan::{self, ControlPlaneSpec, ObservedFiles, PlanStep};
 use model::timeline::EventKind;
 use model::token::Seed;
 use nix::fcntl::{Flock, FlockArg};
 use sha2::{Digest, Sha256};
 
+use crate::host::error::{Context, HostError};
 use crate::host::files::file_batch::FileBatch;
 use crate::host::node::execute::{PlanExecutor, StepError};
 use crate::host::node::observe;
@@ -30,9 +31,12 @@ const LOCK_FILE: &str = "/run/kubeboot/files.lock";
 ///
 /// # Errors
 /// `/run/kubeboot` does not exist.
-pub fn lock_node_files(root: &SystemRoot) -> io::Result<Flock<std::fs::File>> {
-    let file = std::fs::File::options().create(true).append(true).open(root.path(LOCK_FILE))?;
-    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+pub fn lock_node_files(root: &SystemRoot) -> Result<Flock<std::fs::File>, HostError> {
+    let lock = || -> io::Result<_> {
+        let file = std::fs::File::options().create(true).append(true).open(root.path(LOCK_FILE))?;
+        Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+    };
+    lock().context(format!("can't lock {LOCK_FILE}"))
 }
 
 /// Reads every file that the plan of a control plane depends on.
@@ -64,27 +68,14 @@ pub fn execute_steps(
     PlanExecutor::new(root, clock::unix_seconds(), server, seed).run(steps, on_step)
 }
 
-/// Why a node's files could not be brought into the desired state.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeFilesError {
-    /// A file is missing or damaged and can't be created again.
-    #[error(transparent)]
-    State(#[from] StateError),
-    /// A step failed.
-    #[error(transparent)]
-    Step(#[from] StepError),
-    /// The node's files could not be locked.
-    #[error("can't lock {LOCK_FILE}: {0}")]
-    Lock(io::Error),
-}
-
 /// Renews what is due on a bootstrapped control plane, with the same plan as at boot. Returns the executed steps.
 ///
 /// # Errors
-/// [`NodeFilesError`].
-pub fn renew_control_plane_files(root: &SystemRoot, spec: &ControlPlaneSpec) -> Result<Vec<PlanStep>, NodeFilesError> {
-    let _lock = lock_node_files(root).map_err(NodeFilesError::Lock)?;
-    let mut steps = plan::plan_control_plane(spec, &observe_node_files(root, spec), clock::unix_seconds())?;
+/// A file is damaged and can't be created again, the files can't be locked, or a step failed.
+pub fn renew_control_plane_files(root: &SystemRoot, spec: &ControlPlaneSpec) -> Result<Vec<PlanStep>, HostError> {
+    let _lock = lock_node_files(root)?;
+    let mut steps = plan::plan_control_plane(spec, &observe_node_files(root, spec), clock::unix_seconds())
+        .map_err(HostError::unexpected)?;
     // Keep etcd's data: etcd may be starting for the first time right now. Only a boot, which runs before etcd, can
     // distinguish that from the remains of a power cut.
     steps.retain(|step| !matches!(step, PlanStep::Remove { path, .. } if path == paths::ETCD_MEMBER));
@@ -130,8 +121,8 @@ pub fn write_rendered_files(
     root: &SystemRoot,
     context: &RenderContext<'_>,
     rendered_files: &[RenderedFile],
-) -> Result<Vec<String>, String> {
-    let failed = |path: &str, error: io::Error| format!("write {path}: {error}");
+) -> Result<Vec<String>, HostError> {
+    let failed = |path: &str, error: io::Error| HostError::from(error).context(format!("write {path}"));
     for (path, mode) in kubernetes::list_config_directories(context) {
         files::create_directory(&root.path(&path), mode).map_err(|error| failed(&path, error))?;
     }

@@ -12,11 +12,11 @@ use protocol::mesh::MeshKey;
 
 use crate::host::admin::admin_cache;
 use crate::host::enrolment_client::{self, EnrolmentClient, EnrolmentResult, list_known_servers};
+use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::MembershipReply;
 use crate::host::node::ThisNode;
-use crate::host::node::execute::StepError;
 use crate::host::node::joined_node_files;
-use crate::host::node::node_files::{self, NodeFilesError};
+use crate::host::node::node_files;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
 
@@ -37,14 +37,13 @@ pub struct RenewalResult {
 ///
 /// # Errors
 /// A message that also says what state was left.
-pub fn renew_node_files(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult, String> {
+pub fn renew_node_files(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult, HostError> {
     if !this_node.is_control_plane() {
         return renew_worker(root, this_node);
     }
     let mut spec = build_control_plane_spec(this_node);
     admin_cache::drop_removed_admins(root, &mut spec.settings);
-    let steps =
-        node_files::renew_control_plane_files(root, &spec).map_err(|error: NodeFilesError| error.to_string())?;
+    let steps = node_files::renew_control_plane_files(root, &spec)?;
     if steps.is_empty() {
         return Ok(RenewalResult::default());
     }
@@ -66,8 +65,8 @@ fn describe_steps(steps: &[PlanStep]) -> Vec<String> {
 }
 
 /// Requests what is due from a control plane, authenticated by the node key.
-fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult, String> {
-    let _lock = node_files::lock_node_files(root).map_err(|error| NodeFilesError::Lock(error).to_string())?;
+fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult, HostError> {
+    let _lock = node_files::lock_node_files(root)?;
     let spec = build_joined_node_spec(this_node);
     let steps = plan_joined_node(
         &spec,
@@ -75,14 +74,13 @@ fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult
         clock::unix_seconds(),
         RenewalScope::UnusableOrDue,
     )
-    .map_err(|reason| reason.to_string())?;
+    .map_err(HostError::unexpected)?;
     let (before, after) = split_at_enrolment(&steps).unwrap_or((&steps, &[]));
-    let to_text = |error: StepError| error.to_string();
-    joined_node_files::execute_steps(root, before, None, |_, _| {}).map_err(to_text)?;
+    joined_node_files::execute_steps(root, before, None, |_, _| {})?;
     let mut messages = describe_steps(&steps);
     if !after.is_empty() {
         let enrolment = request_new_grant(root, this_node, list_known_servers(root, &this_node.settings.join))?;
-        joined_node_files::execute_steps(root, after, Some(&enrolment), |_, _| {}).map_err(to_text)?;
+        joined_node_files::execute_steps(root, after, Some(&enrolment), |_, _| {})?;
         if enrolment.enrolled.grant.statement.is_none() {
             messages.push(
                 "the control plane sent no statement that proves this node to admins, because its release is older. The \
@@ -104,12 +102,12 @@ fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult
 ///
 /// # Errors
 /// A message. The known addresses stay unchanged.
-pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<(), String> {
-    let _lock = node_files::lock_node_files(root).map_err(|error| NodeFilesError::Lock(error).to_string())?;
+pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    let _lock = node_files::lock_node_files(root)?;
     let reason = "no API server answers at the known addresses".to_owned();
     let steps = [PlanStep::RenewEnrolment { leaves: Vec::new(), reason }, PlanStep::Flush];
     let enrolment = request_new_grant(root, this_node, list_known_servers(root, &this_node.settings.join))?;
-    joined_node_files::execute_steps(root, &steps, Some(&enrolment), |_, _| {}).map_err(|error| error.to_string())
+    joined_node_files::execute_steps(root, &steps, Some(&enrolment), |_, _| {}).map_err(HostError::from)
 }
 
 /// Asks the control planes whether this machine is a node of the cluster, and for the addresses of the API servers.
@@ -117,7 +115,7 @@ pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<
 pub fn check_membership(root: &SystemRoot, this_node: &ThisNode) -> MembershipReply {
     let servers = list_known_servers(root, &this_node.settings.join);
     create_enrolment_client(root, this_node, servers)
-        .map_or_else(MembershipReply::Unavailable, EnrolmentClient::check_membership)
+        .map_or_else(|error| MembershipReply::Unavailable(error.to_string()), EnrolmentClient::check_membership)
 }
 
 /// Describes for people which control planes [`check_membership`] asks.
@@ -131,7 +129,11 @@ pub fn describe_control_planes(root: &SystemRoot, this_node: &ThisNode) -> Strin
 ///
 /// # Errors
 /// A message. Nothing was changed.
-pub fn fetch_mesh_key(root: &SystemRoot, this_node: &ThisNode, servers: Vec<ServerAddress>) -> Result<MeshKey, String> {
+pub fn fetch_mesh_key(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    servers: Vec<ServerAddress>,
+) -> Result<MeshKey, HostError> {
     request_new_grant(root, this_node, servers).map(|enrolment| enrolment.enrolled.grant.mesh_key)
 }
 
@@ -140,8 +142,10 @@ fn request_new_grant(
     root: &SystemRoot,
     this_node: &ThisNode,
     servers: Vec<ServerAddress>,
-) -> Result<EnrolmentResult, String> {
-    create_enrolment_client(root, this_node, servers)?.enrol_once().map_err(|report| report.to_line())
+) -> Result<EnrolmentResult, HostError> {
+    create_enrolment_client(root, this_node, servers)?
+        .enrol_once()
+        .map_err(|report| HostError::Enrolment(Box::new(report)))
 }
 
 /// Creates a client that asks these control planes, authenticated by the node key.
@@ -149,9 +153,8 @@ fn create_enrolment_client(
     root: &SystemRoot,
     this_node: &ThisNode,
     servers: Vec<ServerAddress>,
-) -> Result<EnrolmentClient, String> {
-    let release =
-        this_node.release.version.parse().map_err(|error: model::release::ReleaseVersionError| error.to_string())?;
+) -> Result<EnrolmentClient, HostError> {
+    let release = this_node.release.version.parse().map_err(HostError::unexpected)?;
     let credential = Credential::NodeKey(this_node.cluster.clone());
     EnrolmentClient::new(root, credential, &this_node.node, release, servers, this_node.pinned.clone())
 }
@@ -184,7 +187,7 @@ pub fn build_control_plane_spec(this_node: &ThisNode) -> ControlPlaneSpec {
 ///
 /// # Errors
 /// A message with the file and the system's error.
-pub fn render_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, String> {
+pub fn render_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, HostError> {
     let context = build_render_context(root, this_node);
     let manifests =
         [static_pods::render_boot_manifests(&context), static_pods::render_agent_manifests(&context)].concat();
@@ -195,7 +198,7 @@ pub fn render_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec
 ///
 /// # Errors
 /// A message with the file and the system's error.
-pub fn render_api_server_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, String> {
+pub fn render_api_server_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, HostError> {
     let context = build_render_context(root, this_node);
     node_files::write_rendered_files(root, &context, &static_pods::render_boot_manifests(&context))
 }

@@ -41,6 +41,7 @@ use crate::host::enrolment::tests::{
     InMemoryConfigMaps, build_limits, real as fixture, start_loopback_server, wait_for_log_line,
 };
 use crate::host::enrolment::{issue, server};
+use crate::host::error::HostError;
 use crate::host::kubernetes::node_removal::RemovalLookup;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
@@ -57,9 +58,9 @@ struct FakeConfigMaps {
 }
 
 impl ConfigMapApi for FakeConfigMaps {
-    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, String> {
+    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError> {
         if *self.is_down.lock().unwrap() {
-            return Err("no API server answers".to_owned());
+            return Err(HostError::unexpected("no API server answers"));
         }
         self.objects.send_request(request)
     }
@@ -77,30 +78,30 @@ fn format_binding_path(object: &Value) -> String {
 }
 
 impl ClusterApi for FakeClusterApi {
-    fn list_bindings(&self) -> Result<[Value; 2], String> {
+    fn list_bindings(&self) -> Result<[Value; 2], HostError> {
         let bindings = self.0.lock().unwrap();
         let (in_namespaces, cluster_wide): (Vec<&Value>, Vec<&Value>) =
             bindings.values().partition(|binding| binding["metadata"].get("namespace").is_some());
         Ok([json!({"items": cluster_wide}), json!({"items": in_namespaces})])
     }
 
-    fn apply(&self, object: &Value) -> Result<(), String> {
+    fn apply(&self, object: &Value) -> Result<(), HostError> {
         self.0.lock().unwrap().insert(format_binding_path(object), object.clone());
         Ok(())
     }
 
-    fn delete(&self, path: &str) -> Result<bool, String> {
+    fn delete(&self, path: &str) -> Result<bool, HostError> {
         Ok(self.0.lock().unwrap().remove(path).is_some())
     }
 
-    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, String> {
+    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
         Ok(["10.0.0.11:6443", "10.0.0.12:6443"].map(|server| server.parse().unwrap()).into())
     }
 
-    fn get(&self, path: &str) -> Result<Value, String> {
+    fn get(&self, path: &str) -> Result<Value, HostError> {
         match path.strip_prefix("/api/v1/namespaces/") {
             Some(name) => Ok(json!({"metadata": {"name": name}})),
-            None => Err(format!("{path} was not asked for in this test")),
+            None => Err(HostError::unexpected(format!("{path} was not asked for in this test"))),
         }
     }
 }
@@ -138,16 +139,16 @@ impl server::ServerBackend for TestServer {
         Vec::new()
     }
 
-    fn load_facts(&self, _: &AdmissionQuery) -> Result<AdmissionFacts, String> {
-        Err("no machines here".to_owned())
+    fn load_facts(&self, _: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {
+        Err(HostError::unexpected("no machines here"))
     }
 
-    fn record_admission(&self, _: &Admission) -> Result<TransactionOutcome, String> {
-        Err("no machines here".to_owned())
+    fn record_admission(&self, _: &Admission) -> Result<TransactionOutcome, HostError> {
+        Err(HostError::unexpected("no machines here"))
     }
 
-    fn issue_grant(&self, _: &Admission, _: &[CertificateOrder]) -> Result<Grant, String> {
-        Err("no machines here".to_owned())
+    fn issue_grant(&self, _: &Admission, _: &[CertificateOrder]) -> Result<Grant, HostError> {
+        Err(HostError::unexpected("no machines here"))
     }
 
     fn admin_service(&self) -> Option<&dyn AdminService> {
@@ -203,7 +204,7 @@ impl TestCluster {
     }
 
     fn with_programs(programs: Programs) -> Self {
-        TestCluster::with_removals(programs, Box::new(|_| Err("no nodes here".to_owned())))
+        TestCluster::with_removals(programs, Box::new(|_| Err(HostError::unexpected("no nodes here"))))
     }
 
     /// Starts a cluster with one control plane, whose settings name [`ADA`] as an admin.

@@ -38,7 +38,7 @@ impl NodeRemoval for FakeNodeRemoval {
         keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
     ) -> Result<(), RemovalStepError> {
         if self.drain_state.failing_step.lock().unwrap().as_ref() == Some(step) {
-            return Err(RemovalStepError::Failed("no API server answers".to_owned()));
+            return Err(RemovalStepError::Failed(HostError::unexpected("no API server answers")));
         }
         let mut aborted = Ok(());
         if *step == RemovalStep::Drain {
@@ -49,7 +49,7 @@ impl NodeRemoval for FakeNodeRemoval {
                     .then_some(())
                     .ok_or_else(String::new)
             });
-            result.map_err(|error| error.to_string())?;
+            result.map_err(HostError::from)?;
         }
         aborted.map_err(RemovalStepError::Aborted)?;
         self.drain_state.completed_steps.lock().unwrap().push(step.clone());

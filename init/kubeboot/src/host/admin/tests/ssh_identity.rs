@@ -56,7 +56,7 @@ fn key_file_is_used_or_rejected_with_the_reason() {
                 .load_identities();
         match (result.map(|keys| keys.len()), expected) {
             (Ok(1), Ok(())) => {}
-            (Err(reason), Err(expected)) => assert!(reason.contains(expected), "{description}: {reason}"),
+            (Err(reason), Err(expected)) => assert!(reason.to_string().contains(expected), "{description}: {reason}"),
             (result, _) => panic!("{description}: {result:?}"),
         }
     }

@@ -22,6 +22,7 @@ use crate::host::admin::tests::attacks::{connect_as_admin, connect_channel, rece
 use crate::host::admin::tests::*;
 use crate::host::enrolment::tests::interception::start_tls_interceptor;
 use crate::host::enrolment::worker::{WorkerServer, build_admin_lookup};
+use crate::host::error::HostError;
 use crate::host::files;
 use crate::host::mesh::disk;
 use crate::host::node::keys;
@@ -283,16 +284,16 @@ impl server::ServerBackend for ImpostorServer {
         Vec::new()
     }
 
-    fn load_facts(&self, _: &AdmissionQuery) -> Result<AdmissionFacts, String> {
-        Err("this server has no facts".to_owned())
+    fn load_facts(&self, _: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {
+        Err(HostError::unexpected("this server has no facts"))
     }
 
-    fn record_admission(&self, _: &Admission) -> Result<TransactionOutcome, String> {
-        Err("this server admits no machines".to_owned())
+    fn record_admission(&self, _: &Admission) -> Result<TransactionOutcome, HostError> {
+        Err(HostError::unexpected("this server admits no machines"))
     }
 
-    fn issue_grant(&self, _: &Admission, _: &[CertificateOrder]) -> Result<Grant, String> {
-        Err("this server issues no certificates".to_owned())
+    fn issue_grant(&self, _: &Admission, _: &[CertificateOrder]) -> Result<Grant, HostError> {
+        Err(HostError::unexpected("this server issues no certificates"))
     }
 }
 

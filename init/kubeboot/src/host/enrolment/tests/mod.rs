@@ -38,6 +38,7 @@ use zeroize::Zeroizing;
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::store::{ConfigMapApi, EnrolmentStore};
 use crate::host::enrolment::{server, tls};
+use crate::host::error::HostError;
 use crate::host::log::capture_log;
 use crate::host::{clock, random, wait};
 
@@ -54,7 +55,7 @@ impl InMemoryConfigMaps {
 }
 
 impl ConfigMapApi for InMemoryConfigMaps {
-    fn send_request(&self, call: &ApiRequest) -> Result<ApiResponse, String> {
+    fn send_request(&self, call: &ApiRequest) -> Result<ApiResponse, HostError> {
         Ok(self.0.lock().unwrap().call(call))
     }
 }
@@ -91,16 +92,16 @@ impl server::ServerBackend for TestBackend {
         self.rejected_ranges.clone()
     }
 
-    fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, String> {
+    fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {
         assert_ne!(self.panics_for, Some(query.name.as_str()), "a bug in kubeboot");
         self.store.load_facts(query)
     }
 
-    fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, String> {
+    fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, HostError> {
         self.store.record_admission(admission, clock::unix_seconds())
     }
 
-    fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, String> {
+    fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, HostError> {
         let issue = |order: &CertificateOrder| self.authorities[&order.spec.authority].issue(&order.spec, &order.spki);
         let certificates: Vec<String> = certificates.iter().map(issue).collect();
         let wanted = [CertificateAuthority::Cluster, CertificateAuthority::KubeletServing];

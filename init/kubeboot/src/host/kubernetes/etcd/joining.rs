@@ -8,6 +8,7 @@ use model::etcd::{self, JoinStep, LEARNER_TIMEOUT, LocalMember, Member, MemberSt
 use model::paths;
 use model::plan::record::NodeIdentity;
 
+use crate::host::error::{Context, HostError};
 use crate::host::files::directory_removal;
 use crate::host::kubernetes::etcd::{
     EtcdApi, EtcdGateway, MembershipReply, find_healthy_member, format_client_url, format_peer_url,
@@ -36,13 +37,13 @@ pub trait ControlPlanes {
 pub enum EtcdJoinError {
     /// The cluster has removed the machine.
     Removed(ErrorReport),
-    /// An error that waiting does not fix; described in a message.
-    Failed(String),
+    /// An error that waiting does not fix.
+    Failed(HostError),
 }
 
-impl From<String> for EtcdJoinError {
-    fn from(reason: String) -> Self {
-        EtcdJoinError::Failed(reason)
+impl From<HostError> for EtcdJoinError {
+    fn from(error: HostError) -> Self {
+        EtcdJoinError::Failed(error)
     }
 }
 
@@ -168,7 +169,7 @@ impl<'a> EtcdJoin<'a> {
         let Ok((_, members)) = answer else { return Ok(true) };
         if etcd::find_member_state(&members, membership.id) == MemberState::Removed {
             let path = self.root.path(paths::ETCD_MEMBERSHIP);
-            files::remove_file(&path).map_err(|error| format!("remove {}: {error}", paths::ETCD_MEMBERSHIP))?;
+            files::remove_file(&path).context(format!("remove {}", paths::ETCD_MEMBERSHIP))?;
             return Ok(false);
         }
         update_membership(self.root, membership, self.node, &members)?;
@@ -176,7 +177,7 @@ impl<'a> EtcdJoin<'a> {
     }
 
     /// Returns the URL of the member that answered, and its list of members.
-    fn list_members(&mut self) -> Result<(String, Vec<Member>), String> {
+    fn list_members(&mut self) -> Result<(String, Vec<Member>), HostError> {
         let own_address = self.node.address;
         let urls =
             self.peers.urls_to_ask(&format_client_url(own_address), &list_other_client_urls(self.root, own_address));
@@ -203,7 +204,7 @@ impl<'a> EtcdJoin<'a> {
     fn try_join(&mut self, now: Duration) -> Result<Attempt, EtcdJoinError> {
         let (url, members) = match self.list_members() {
             Ok(answer) => answer,
-            Err(reason) => return self.handle_silence(&reason, now),
+            Err(reason) => return self.handle_silence(&reason.to_string(), now),
         };
         let local_member = LocalMember {
             name: self.node.name.clone(),
@@ -277,7 +278,7 @@ pub(super) fn update_membership(
     membership: &Membership,
     node: &NodeIdentity,
     members: &[Member],
-) -> Result<Option<Membership>, String> {
+) -> Result<Option<Membership>, HostError> {
     let updated = Membership::new_learner(membership.id, &node.name, &format_peer_url(node.address), members);
     if has_wal(root) || updated.initial_cluster == membership.initial_cluster {
         return Ok(None);
@@ -287,14 +288,13 @@ pub(super) fn update_membership(
 }
 
 /// Removes the data of a member that no longer exists. Never does so on a machine whose node has ever been Ready.
-fn discard_data(root: &SystemRoot) -> Result<(), String> {
+fn discard_data(root: &SystemRoot) -> Result<(), HostError> {
     if files::exists(&root.path(paths::WAS_READY)) {
-        return Err(format!(
+        return Err(HostError::unexpected(format!(
             "{} has data, and there is no {}: this machine was an etcd member. Nothing was changed",
             paths::ETCD_DATA,
             paths::ETCD_MEMBERSHIP
-        ));
+        )));
     }
-    directory_removal::remove_tree(&root.path(paths::ETCD_MEMBER))
-        .map_err(|error| format!("remove {}: {error}", paths::ETCD_MEMBER))
+    directory_removal::remove_tree(&root.path(paths::ETCD_MEMBER)).context(format!("remove {}", paths::ETCD_MEMBER))
 }

@@ -15,6 +15,7 @@ use model::paths;
 use model::plan::record::{ApiEndpoints, NodeIdentity};
 use serde_json::Value;
 
+use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};
@@ -24,18 +25,20 @@ use crate::host::{files, systemd};
 ///
 /// # Errors
 /// The file can't be read, or is damaged.
-pub fn read_membership(root: &SystemRoot) -> Result<Option<Membership>, String> {
+pub fn read_membership(root: &SystemRoot) -> Result<Option<Membership>, HostError> {
     let bytes = files::read_optional(&root.path(paths::ETCD_MEMBERSHIP));
-    let bytes = bytes.map_err(|error| format!("read {}: {error}", paths::ETCD_MEMBERSHIP))?;
+    let bytes = bytes.context(format!("read {}", paths::ETCD_MEMBERSHIP))?;
     bytes
         .map(|bytes| Membership::parse(&bytes))
         .transpose()
-        .map_err(|reason| format!("{} is damaged: {reason}", paths::ETCD_MEMBERSHIP))
+        .map_err(HostError::unexpected)
+        .context(format!("{} is damaged", paths::ETCD_MEMBERSHIP))
 }
 
-pub(in crate::host) fn save_membership(root: &SystemRoot, membership: &Membership) -> Result<(), String> {
+pub(in crate::host) fn save_membership(root: &SystemRoot, membership: &Membership) -> Result<(), HostError> {
     files::write_atomic(&root.path(paths::ETCD_MEMBERSHIP), membership.to_json().as_bytes(), 0o600)
-        .map_err(|error| format!("write {}: {error}. The old file is unchanged", paths::ETCD_MEMBERSHIP))
+        .context(format!("write {}", paths::ETCD_MEMBERSHIP))
+        .advise("The old file is unchanged")
 }
 
 /// Returns a member's URL for the other members.
@@ -65,28 +68,30 @@ impl EtcdClient {
     ///
     /// # Errors
     /// The certificate can't be read or used.
-    pub fn new(root: &SystemRoot, url: &str) -> Result<Self, String> {
+    pub fn new(root: &SystemRoot, url: &str) -> Result<Self, HostError> {
         let read = |path: &str| match files::read_optional(&root.path(path)) {
             Ok(Some(bytes)) => Ok(zeroize::Zeroizing::new(bytes)),
-            Ok(None) => Err(format!("{path} is missing")),
-            Err(error) => Err(format!("read {path}: {error}")),
+            Ok(None) => Err(HostError::unexpected(format!("{path} is missing"))),
+            Err(error) => Err(error).context(format!("read {path}")),
         };
         let CertificateFiles::Pair { certificate, key } = LeafCertificate::EtcdHealthcheckClient.files() else {
-            return Err("expected separate files for the certificate and the key of etcd's client".to_owned());
+            return Err(HostError::unexpected(
+                "expected separate files for the certificate and the key of etcd's client",
+            ));
         };
         let (ca, certificate, key) =
             (read(CertificateAuthority::Etcd.certificate_path())?, read(certificate)?, read(key)?);
-        let api = ApiClient::new(url, &ca, Some((&certificate, &key))).map_err(|error| error.to_string())?;
+        let api = ApiClient::new(url, &ca, Some((&certificate, &key)))?;
         Ok(EtcdClient { api })
     }
 
-    fn send_request(&self, (path, body): EtcdRequest) -> Result<Value, String> {
+    fn send_request(&self, (path, body): EtcdRequest) -> Result<Value, HostError> {
         self.api.post(path, &body).map_err(|error| match error {
-            ApiError::ErrorResponse { message, .. } => message,
+            ApiError::ErrorResponse { message, .. } => HostError::unexpected(message),
             ApiError::Unreachable { reason, .. } => {
-                format!("no etcd member answers at {}: {reason}", self.api.server())
+                HostError::from(reason).context(format!("no etcd member answers at {}", self.api.server()))
             }
-            other => other.to_string(),
+            other => other.into(),
         })
     }
 
@@ -94,15 +99,15 @@ impl EtcdClient {
     ///
     /// # Errors
     /// The member does not answer, or has no quorum.
-    pub fn list_members(&self) -> Result<Vec<Member>, String> {
-        Member::parse_list(&self.send_request(etcd::list_members())?)
+    pub fn list_members(&self) -> Result<Vec<Member>, HostError> {
+        Member::parse_list(&self.send_request(etcd::list_members())?).map_err(HostError::unexpected)
     }
 
     /// Removes a member.
     ///
     /// # Errors
     /// etcd rejects the request.
-    pub fn remove_member(&self, id: u64) -> Result<(), String> {
+    pub fn remove_member(&self, id: u64) -> Result<(), HostError> {
         self.send_request(etcd::remove_member(id)).map(drop)
     }
 }
@@ -111,7 +116,7 @@ impl EtcdClient {
 ///
 /// # Errors
 /// For each URL, the reason why no member answered there.
-pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(EtcdClient, Vec<Member>), String> {
+pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(EtcdClient, Vec<Member>), HostError> {
     let (url, members) = find_healthy_member(&EtcdGateway(root), urls)?;
     Ok((EtcdClient::new(root, url)?, members))
 }
@@ -119,27 +124,27 @@ pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(
 /// Requests to etcd members. Tests replace it.
 trait EtcdApi {
     /// Lists the members as the one at `url` knows them. It answers only with a quorum.
-    fn list_members(&self, url: &str) -> Result<Vec<Member>, String>;
+    fn list_members(&self, url: &str) -> Result<Vec<Member>, HostError>;
 
     /// Sends a request that changes the membership to the member at `url`.
-    fn send_request(&self, url: &str, request: EtcdRequest) -> Result<(), String>;
+    fn send_request(&self, url: &str, request: EtcdRequest) -> Result<(), HostError>;
 }
 
 /// Sends the requests over etcd's JSON gateway.
 struct EtcdGateway<'a>(&'a SystemRoot);
 
 impl EtcdApi for EtcdGateway<'_> {
-    fn list_members(&self, url: &str) -> Result<Vec<Member>, String> {
+    fn list_members(&self, url: &str) -> Result<Vec<Member>, HostError> {
         EtcdClient::new(self.0, url)?.list_members()
     }
 
-    fn send_request(&self, url: &str, request: EtcdRequest) -> Result<(), String> {
+    fn send_request(&self, url: &str, request: EtcdRequest) -> Result<(), HostError> {
         EtcdClient::new(self.0, url)?.send_request(request).map(drop)
     }
 }
 
 /// Returns the first of `urls` that answers with a quorum, and the members that it lists.
-fn find_healthy_member<'a>(etcd: &dyn EtcdApi, urls: &'a [String]) -> Result<(&'a str, Vec<Member>), String> {
+fn find_healthy_member<'a>(etcd: &dyn EtcdApi, urls: &'a [String]) -> Result<(&'a str, Vec<Member>), HostError> {
     let mut errors = Vec::new();
     for url in urls {
         systemd::notify_watchdog();
@@ -149,9 +154,9 @@ fn find_healthy_member<'a>(etcd: &dyn EtcdApi, urls: &'a [String]) -> Result<(&'
         }
     }
     if errors.is_empty() {
-        return Err(format!("no other control plane is known ({})", paths::API_ENDPOINTS));
+        return Err(HostError::unexpected(format!("no other control plane is known ({})", paths::API_ENDPOINTS)));
     }
-    Err(errors.join("; "))
+    Err(HostError::Several(errors))
 }
 
 /// What the control planes answer when a machine asks whether it is still a node of the cluster.
@@ -175,9 +180,10 @@ pub fn read_api_servers(root: &SystemRoot) -> Vec<SocketAddr> {
 ///
 /// # Errors
 /// The file can't be written.
-pub fn save_endpoints(root: &SystemRoot, record: &ApiEndpoints) -> Result<bool, String> {
+pub fn save_endpoints(root: &SystemRoot, record: &ApiEndpoints) -> Result<bool, HostError> {
     files::write_if_changed(&root.path(paths::API_ENDPOINTS), record.to_json().as_bytes(), 0o644)
-        .map_err(|error| format!("write {}: {error}. The old file is unchanged", paths::API_ENDPOINTS))
+        .context(format!("write {}", paths::API_ENDPOINTS))
+        .advise("The old file is unchanged")
 }
 
 /// Returns whether the other members no longer list a member with this node's name. Returns `false` if none can
@@ -214,7 +220,7 @@ pub fn promote_learner(
     membership: &Membership,
     node: &NodeIdentity,
     peers: &mut EtcdPeers,
-) -> Result<PromotionOutcome, String> {
+) -> Result<PromotionOutcome, HostError> {
     promote_learner_via(&EtcdGateway(root), root, membership, node, peers)
 }
 
@@ -224,11 +230,11 @@ fn promote_learner_via(
     membership: &Membership,
     node: &NodeIdentity,
     peers: &mut EtcdPeers,
-) -> Result<PromotionOutcome, String> {
+) -> Result<PromotionOutcome, HostError> {
     let urls = peers.urls_to_ask(&format_client_url(node.address), &list_other_client_urls(root, node.address));
     let (url, members) = match find_healthy_member(etcd, &urls) {
         Ok(answer) => answer,
-        Err(reason) => return Ok(PromotionOutcome::NoAnswer(reason)),
+        Err(reason) => return Ok(PromotionOutcome::NoAnswer(reason.to_string())),
     };
     peers.record_answer(url, &members);
     match etcd::find_member_state(&members, membership.id) {
@@ -239,7 +245,7 @@ fn promote_learner_via(
                 return Ok(PromotionOutcome::PeersChanged(updated));
             }
             if let Err(reason) = etcd.send_request(url, etcd::promote_member(membership.id)) {
-                return Ok(PromotionOutcome::Pending(reason));
+                return Ok(PromotionOutcome::Pending(reason.to_string()));
             }
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use model::console_text::ColorMode;
 use model::etcd::peers::{CONTROL_PLANE_QUERY_INTERVAL, SILENCE_TIMEOUT};
 
+use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::joining::{EtcdJoin, RetryPause};
 use crate::host::kubernetes::etcd::*;
 
@@ -59,22 +60,24 @@ impl FakeCluster {
         *self.endpoints_reply.borrow_mut() = Ok(hosts.to_vec());
     }
 
-    fn check_responding(&self, url: &str) -> Result<(), String> {
+    fn check_responding(&self, url: &str) -> Result<(), HostError> {
         let responds = self.responding_hosts.borrow().iter().any(|host| format_client_url(host_address(*host)) == url);
-        responds.then_some(()).ok_or_else(|| format!("no etcd member answers at {url}"))
+        responds.then_some(()).ok_or_else(|| HostError::unexpected(format!("no etcd member answers at {url}")))
     }
 }
 
 impl EtcdApi for FakeCluster {
-    fn list_members(&self, url: &str) -> Result<Vec<Member>, String> {
+    fn list_members(&self, url: &str) -> Result<Vec<Member>, HostError> {
         self.check_responding(url).map(|()| self.members.borrow().clone())
     }
 
-    fn send_request(&self, url: &str, (path, body): EtcdRequest) -> Result<(), String> {
+    fn send_request(&self, url: &str, (path, body): EtcdRequest) -> Result<(), HostError> {
         self.check_responding(url)?;
         let mut members = self.members.borrow_mut();
         match path.rsplit('/').next().unwrap() {
-            "add" if members.iter().any(|member| member.is_learner) => Err("too many learner members".into()),
+            "add" if members.iter().any(|member| member.is_learner) => {
+                Err(HostError::unexpected("too many learner members"))
+            }
             "add" => {
                 let peer_urls = vec![body["peerURLs"][0].as_str().unwrap().to_owned()];
                 members.push(Member {
@@ -86,7 +89,7 @@ impl EtcdApi for FakeCluster {
                 });
                 Ok(())
             }
-            "promote" => Err("can only promote a learner member which is in sync with leader".into()),
+            "promote" => Err(HostError::unexpected("can only promote a learner member which is in sync with leader")),
             other => panic!("{other}"),
         }
     }

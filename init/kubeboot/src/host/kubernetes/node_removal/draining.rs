@@ -6,7 +6,8 @@ use std::time::Duration;
 use model::node_removal::{Pod, build_eviction, select_pods_to_evict};
 
 use crate::host::admin::output::AbortError;
-use crate::host::kubernetes::api::{ApiClient, ApiError};
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::api::ApiClient;
 use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::{clock, wait};
 
@@ -20,9 +21,9 @@ pub(super) trait NodePods {
     /// The node's name.
     fn node_name(&self) -> &str;
     /// Lists the pods that still have to leave.
-    fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, String>;
+    fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError>;
     /// Evicts a pod, or returns why it stays.
-    fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), String>;
+    fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), HostError>;
     fn now(&self) -> Duration;
     fn pause(&self, pause: Duration);
 }
@@ -38,17 +39,17 @@ impl NodePods for ApiNodePods<'_> {
         self.node
     }
 
-    fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, String> {
+    fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError> {
         let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.node);
-        let pods = self.api.get_with_timeout(&path, timeout).map_err(|error: ApiError| error.to_string())?;
+        let pods = self.api.get_with_timeout(&path, timeout)?;
         Ok(select_pods_to_evict(&pods))
     }
 
-    fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), String> {
+    fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), HostError> {
         match self.api.post_with_timeout(&pod.eviction_path(), &build_eviction(pod), timeout) {
             // The pod is gone already, or another pod has its name.
             Err(error) if matches!(error.status(), Some(404 | 409)) => Ok(()),
-            other => other.map(drop).map_err(|error| error.to_string()),
+            other => other.map(drop).map_err(HostError::from),
         }
     }
 
@@ -87,13 +88,12 @@ pub(super) fn drain_node(
         }
         pods.pause(POLL_INTERVAL.min(remaining));
     }
-    Err(RemovalStepError::Failed(format!(
-        "waited {} s for the node's pods to move; last seen: {last_seen}. The node stays cordoned, and pods that moved \
-         stay where they are. To remove it without moving its pods, use --without-drain. To let pods run on it again: \
-         kubectl uncordon {}",
-        limit.as_secs(),
+    let timeout = wait::TimeoutError { condition: "the node's pods to move".to_owned(), waited: limit, last_seen };
+    Err(RemovalStepError::Failed(HostError::from(timeout).advise(format!(
+        "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its pods, use \
+         --without-drain. To let pods run on it again: kubectl uncordon {}",
         pods.node_name()
-    )))
+    ))))
 }
 
 /// The result of asking every pod once to leave.
@@ -118,7 +118,7 @@ fn run_eviction_round(
     }
     let remaining = match pods.list_remaining(timeout) {
         Ok(remaining) => remaining,
-        Err(reason) => return Ok(EvictionRound::PodsRemain(reason)),
+        Err(reason) => return Ok(EvictionRound::PodsRemain(reason.to_string())),
     };
     let Some(first) = remaining.first() else { return Ok(EvictionRound::Drained) };
     let mut first_error = None;
@@ -170,11 +170,11 @@ mod tests {
         }
 
         /// Waits for an answer, for at most `timeout`.
-        fn simulate_call(&self, timeout: Duration) -> Result<bool, String> {
+        fn simulate_call(&self, timeout: Duration) -> Result<bool, HostError> {
             let (takes, granted) = self.responses[self.call_count.get() % self.responses.len()];
             self.call_count.set(self.call_count.get() + 1);
             self.advance_clock(takes.min(timeout));
-            if takes > timeout { Err("timeout".into()) } else { Ok(granted) }
+            if takes > timeout { Err(HostError::unexpected("timeout")) } else { Ok(granted) }
         }
     }
 
@@ -183,15 +183,15 @@ mod tests {
             "w-7"
         }
 
-        fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, String> {
+        fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError> {
             self.simulate_call(timeout)?;
             Ok(self.pods.borrow().clone())
         }
 
-        fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), String> {
+        fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), HostError> {
             match self.simulate_call(timeout)? {
                 true => self.pods.borrow_mut().retain(|other| other != pod),
-                false => return Err("its disruption budget does not allow it".into()),
+                false => return Err(HostError::unexpected("its disruption budget does not allow it")),
             }
             Ok(())
         }
@@ -209,7 +209,7 @@ mod tests {
 
     fn expect_failure(result: Result<(), RemovalStepError>) -> String {
         match result {
-            Err(RemovalStepError::Failed(reason)) => reason,
+            Err(RemovalStepError::Failed(reason)) => reason.to_string(),
             other => panic!("{other:?}"),
         }
     }
@@ -221,7 +221,7 @@ mod tests {
         let protected_pods = FakeNodePods::new(2, vec![(Duration::ZERO, false)]);
         let reason = expect_failure(drain_node(&protected_pods, SECOND * 5, &mut || Ok(())));
         assert!(
-            reason.starts_with("waited 5 s for the node's pods to move; last seen: pods left: 2; default/pod-0: its"),
+            reason.starts_with("waited 5.0 s for the node's pods to move; last seen: pods left: 2; default/pod-0: its"),
             "{reason}"
         );
         assert!(reason.ends_with("To let pods run on it again: kubectl uncordon w-7"), "{reason}");

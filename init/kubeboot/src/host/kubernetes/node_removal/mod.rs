@@ -21,6 +21,7 @@ use serde_json::json;
 
 use crate::host::admin::output::AbortError;
 use crate::host::enrolment::store::{EnrolmentStore, RenewableApiClient};
+use crate::host::error::HostError;
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::kubernetes::{etcd, reconcile};
 use crate::host::node::ThisNode;
@@ -37,14 +38,14 @@ const REJECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub enum RemovalStepError {
     /// The step failed, for this reason.
-    Failed(String),
+    Failed(HostError),
     /// The request was aborted during the step.
     Aborted(AbortError),
 }
 
-impl From<String> for RemovalStepError {
-    fn from(reason: String) -> Self {
-        RemovalStepError::Failed(reason)
+impl From<HostError> for RemovalStepError {
+    fn from(error: HostError) -> Self {
+        RemovalStepError::Failed(error)
     }
 }
 
@@ -67,7 +68,7 @@ pub trait NodeRemoval {
 }
 
 /// Loads what is known of the node with this name, or returns why that is impossible.
-pub type RemovalLookup = dyn Fn(&str) -> Result<Box<dyn NodeRemoval>, String> + Send + Sync;
+pub type RemovalLookup = dyn Fn(&str) -> Result<Box<dyn NodeRemoval>, HostError> + Send + Sync;
 
 /// Removes a node from the cluster, on one of its control planes.
 pub struct ClusterNodeRemoval {
@@ -85,20 +86,20 @@ impl ClusterNodeRemoval {
     ///
     /// # Errors
     /// The name is invalid, this machine is no control plane, or the API server or etcd does not answer.
-    pub fn load(root: &SystemRoot, name: &str) -> Result<Self, String> {
+    pub fn load(root: &SystemRoot, name: &str) -> Result<Self, HostError> {
         if let Some(problem) = find_rfc1123_problem(name) {
-            return Err(format!("{name:?} is not a valid node name: {problem}"));
+            return Err(HostError::unexpected(format!("{name:?} is not a valid node name: {problem}")));
         }
         let this_node = ThisNode::load(root)?;
         if !this_node.is_control_plane() {
-            return Err("this machine is a worker; remove nodes on a control plane".to_owned());
+            return Err(HostError::unexpected("this machine is a worker; remove nodes on a control plane"));
         }
-        let api = Arc::new(this_node.api_client(root).map_err(|error| error.to_string())?);
+        let api = Arc::new(this_node.api_client(root)?);
         let store = EnrolmentStore::new(Arc::new(RenewableApiClient::new(api.clone())));
         let own_url = etcd::format_client_url(model::kubernetes::select_loopback_address(this_node.node.address));
         let etcd_urls: Vec<String> =
             std::iter::once(own_url).chain(etcd::list_other_client_urls(root, this_node.node.address)).collect();
-        let node = api.get_optional(&format_node_path(name)).map_err(|error| error.to_string())?;
+        let node = api.get_optional(&format_node_path(name))?;
         let record = store.find_node(name)?.map(|node| node.record);
         let (etcd_member, remaining_quorum) =
             check_etcd_removal(root, &etcd_urls, name, record.as_ref().map(|record| record.address))?;
@@ -131,13 +132,12 @@ impl ClusterNodeRemoval {
             .collect()
     }
 
-    fn execute_step(&self, step: &RemovalStep) -> Result<(), String> {
-        let to_text = |error: ApiError| error.to_string();
+    fn execute_step(&self, step: &RemovalStep) -> Result<(), HostError> {
         let node = format_node_path(&self.facts.name);
         match step {
             RemovalStep::Cordon => {
                 let patch = json!({"spec": {"unschedulable": true}});
-                ignore_not_found(self.api.merge_patch(&node, &patch).map(drop)).map_err(to_text)
+                ignore_not_found(self.api.merge_patch(&node, &patch).map(drop)).map_err(HostError::from)
             }
             // `run_step` handles this step, because it may take long.
             RemovalStep::Drain => Ok(()),
@@ -145,9 +145,7 @@ impl ClusterNodeRemoval {
                 Some(record) => {
                     revoke_access(&self.api, &self.store, record)?;
                     match record.role {
-                        NodeRole::Worker => {
-                            await_rejection(&self.api_server_clients().map_err(to_text)?, record, REJECTION_TIMEOUT)
-                        }
+                        NodeRole::Worker => await_rejection(&self.api_server_clients()?, record, REJECTION_TIMEOUT),
                         // A control plane has the certificate authorities' keys, and its own API server may answer
                         // anything.
                         NodeRole::ControlPlane => Ok(()),
@@ -162,7 +160,7 @@ impl ClusterNodeRemoval {
                     false => Ok(()),
                 }
             }
-            RemovalStep::DeleteNode => self.api.delete(&node).map(drop).map_err(to_text),
+            RemovalStep::DeleteNode => self.api.delete(&node).map(drop).map_err(HostError::from),
             RemovalStep::DeleteRecord => self.store.delete_node(&self.facts.name).map(drop),
         }
     }
@@ -187,15 +185,15 @@ impl NodeRemoval for ClusterNodeRemoval {
 }
 
 /// Records permanently that a machine was removed, for enrolment and for the API servers.
-fn revoke_access(api: &ApiClient, store: &EnrolmentStore, node: &NodeRecord) -> Result<(), String> {
+fn revoke_access(api: &ApiClient, store: &EnrolmentStore, node: &NodeRecord) -> Result<(), HostError> {
     store.record_removal(node, clock::unix_seconds())?;
-    reconcile::deny_removed_nodes(api, clock::unix_seconds()).map_err(|error| error.to_string())
+    reconcile::deny_removed_nodes(api, clock::unix_seconds()).map_err(HostError::from)
 }
 
 /// Waits until no API server lets the removed machine create its Node again. If the Node were deleted earlier,
 /// the machine could recreate it with any content. A server that does not answer admits nobody, and it reads the
 /// policies before it answers again.
-fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) -> Result<(), String> {
+fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) -> Result<(), HostError> {
     let object = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name}});
     let check_rejection = |server: &ApiClient| match server.dry_run_post_as_node(
         "/api/v1/nodes",
@@ -204,6 +202,7 @@ fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) ->
         &profile::derive_node_uid(&node.public_key),
     ) {
         Ok(_) => Err("an API server would still accept it".to_owned()),
+        // The API server names the policy that denied a request only in its message.
         Err(ApiError::ErrorResponse { message, .. }) if !message.contains(removed_nodes::NAME) => Err(message),
         Err(_) => Ok(()),
     };
@@ -211,7 +210,7 @@ fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) ->
         wait::wait_until("every API server to reject the removed machine", limit, REJECTION_POLL_INTERVAL, || {
             servers.iter().try_for_each(check_rejection)
         });
-    result.map_err(|timeout| timeout.to_string())
+    result.map_err(HostError::from)
 }
 
 fn format_node_path(name: &str) -> String {
@@ -235,7 +234,7 @@ fn check_etcd_removal(
     urls: &[String],
     name: &str,
     address: Option<IpAddr>,
-) -> Result<EtcdRemovalCheck, String> {
+) -> Result<EtcdRemovalCheck, HostError> {
     let (_, members) = etcd::connect_to_healthy_member(root, urls)?;
     let peer_url = address.map(etcd::format_peer_url);
     let is_unstarted = |member: &Member| {

@@ -8,6 +8,7 @@ use model::certificates::signing_request::check_node_requests;
 use model::certificates::{CertificateAuthority, CertificateSpec, LeafCertificate, verification};
 use model::etcd::{Member, Membership};
 use model::kubernetes::{self, sample};
+use model::paths;
 use model::plan::joined_node_spec::split_at_enrolment;
 use model::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use model::plan::shared_keys::SharedKey;
@@ -15,16 +16,16 @@ use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, control_plane_join};
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
 use model::token::NodeRole;
-use model::{console_text, paths};
 use protocol::enrolment::join_handshake::EnrolledNode;
 use protocol::enrolment::message::Grant;
 use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
 use crate::host::enrolment_client::EnrolmentResult;
+use crate::host::error::HostError;
 use crate::host::files::disk_space;
 use crate::host::kubernetes::etcd;
-use crate::host::node::execute::{PlanExecutor, StepError};
+use crate::host::node::execute::PlanExecutor;
 use crate::host::node::joined_node_files::observe_paths;
 use crate::host::node::keys::{self, CertificateSigner};
 use crate::host::node::node_files;
@@ -127,12 +128,12 @@ impl BootstrappedCluster {
 
     /// Boots the joining control plane as the `boot` command does: it joins, creates its own files, and stores its etcd
     /// membership.
-    fn boot(&self, root: &SystemRoot) -> Result<(), String> {
+    fn boot(&self, root: &SystemRoot) -> Result<(), HostError> {
         self.boot_with_power_cut(root, None)
     }
 
     /// Like [`BootstrappedCluster::boot`], with a power cut.
-    fn boot_with_power_cut(&self, root: &SystemRoot, cut: Option<CutPoint>) -> Result<(), String> {
+    fn boot_with_power_cut(&self, root: &SystemRoot, cut: Option<CutPoint>) -> Result<(), HostError> {
         let joined_spec = JoinedNodeSpec { node: make_second_node() };
         let executor = |stage: BootStage| {
             let executor =
@@ -142,7 +143,6 @@ impl BootstrappedCluster {
                 _ => executor,
             }
         };
-        let to_text = |error: StepError| error.to_string();
         if !root.path(paths::PINNED_SETTINGS).exists() {
             let steps = control_plane_join::plan_join(
                 &joined_spec,
@@ -151,13 +151,10 @@ impl BootstrappedCluster {
             )
             .unwrap();
             let (before, after) = split_at_enrolment(&steps).unwrap();
-            executor(BootStage::BeforeRequest).run(before, |_, _| {}).map_err(to_text)?;
+            executor(BootStage::BeforeRequest).run(before, |_, _| {})?;
             let key =
                 verification::derive_ed25519_public_key(&read_file(root, paths::NODE_KEY)).unwrap().try_into().unwrap();
-            executor(BootStage::AfterGrant)
-                .with_enrolment(&self.issue_grant(&key))
-                .run(after, |_, _| {})
-                .map_err(to_text)?;
+            executor(BootStage::AfterGrant).with_enrolment(&self.issue_grant(&key)).run(after, |_, _| {})?;
         }
         let control_plane_spec = build_control_plane_spec(Role::ControlPlane, &make_second_node());
         let steps = plan::plan_control_plane(
@@ -166,7 +163,7 @@ impl BootstrappedCluster {
             NOW,
         )
         .unwrap();
-        executor(BootStage::OwnFiles).run(&steps, |_, _| {}).map_err(to_text)?;
+        executor(BootStage::OwnFiles).run(&steps, |_, _| {})?;
         let (first_server, second_server) = ("192.0.2.10:6443".parse().unwrap(), "192.0.2.11:6443".parse().unwrap());
         etcd::save_endpoints(root, &ApiEndpoints::new([first_server, second_server]))?;
         let url = || vec!["https://192.0.2.10:2380".to_owned()];
@@ -183,9 +180,9 @@ fn join_continues_at_the_next_boot_after_a_full_disk() {
         let (_folder, root) = create_test_machine();
         let Err(reason) = disk_space::with_free_bytes(free_bytes, || cluster.boot(&root)) else { break };
         failures += 1;
-        assert!(reason.contains("No space left on device"), "{reason}");
-        assert!(reason.contains("on disk are unchanged"), "the error says what state is left: {reason}");
-        assert!(console_text::suggest_disk_fix(&reason).is_some(), "the error leads to a fix: {reason}");
+        assert!(reason.to_string().contains("No space left on device"), "{reason}");
+        assert!(reason.to_string().contains("on disk are unchanged"), "the error says what state is left: {reason}");
+        assert!(reason.root_cause().suggest_fix().is_some(), "the error leads to a fix: {reason}");
         let remaining = read_all_files(&root);
         let leftover_files: Vec<&String> = remaining.keys().filter(|path| path.ends_with(".kubeboot-new")).collect();
         assert!(leftover_files.is_empty(), "with {free_bytes} free bytes: {leftover_files:?}");

@@ -1,0 +1,188 @@
+//! The error of operations on this machine and its cluster. It keeps its cause as a type until somebody prints it.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+
+use nix::errno::Errno;
+
+use crate::host::kubernetes::api::ApiError;
+use crate::host::node::execute::{StepError, StepErrorReason};
+use crate::host::node::keys::KeyError;
+use crate::host::process::ProcessError;
+use crate::host::wait::TimeoutError;
+
+/// Why an operation failed. `Display` prints the whole message; code that decides uses [`HostError::root_cause`].
+#[derive(Debug, thiserror::Error)]
+pub enum HostError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error(transparent)]
+    Process(#[from] ProcessError),
+    #[error(transparent)]
+    Timeout(#[from] TimeoutError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Step(#[from] StepError),
+    /// A control plane rejected this machine, or none could be asked.
+    #[error("{}", .0.to_line())]
+    Enrolment(Box<model::console_text::ErrorReport>),
+    /// No input or output failed, but some data or state is not as the operation needs it.
+    #[error(transparent)]
+    Unexpected(Box<dyn Error + Send + Sync>),
+    /// Each of several attempts failed.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    Several(Vec<HostError>),
+    /// An error with the operation and the object that it concerns.
+    #[error("{operation}: {error}")]
+    Context { operation: String, error: Box<HostError> },
+    /// An error with the state that it leaves, or with its fix.
+    #[error("{error}. {advice}")]
+    Advice { error: Box<HostError>, advice: String },
+}
+
+/// The causes that a caller can tell apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorCause {
+    DiskFull,
+    DiskReadOnly,
+    DiskFault,
+    /// Nothing listens on the port, or the caller has no permission.
+    Refused,
+    TimedOut,
+    Other,
+}
+
+impl HostError {
+    /// Wraps a parser's error, or a message that says what was expected and found.
+    pub fn unexpected(problem: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        HostError::Unexpected(problem.into())
+    }
+
+    /// Names the operation and its object.
+    #[must_use]
+    pub fn context(self, operation: impl ToString) -> Self {
+        HostError::Context { operation: operation.to_string(), error: Box::new(self) }
+    }
+
+    /// Adds a sentence about the state that is left, or about the fix.
+    #[must_use]
+    pub fn advise(self, advice: impl ToString) -> Self {
+        HostError::Advice { error: Box::new(self), advice: advice.to_string() }
+    }
+
+    /// Returns the cause, however many operations wrap it. Of several attempts, the last one counts.
+    pub fn root_cause(&self) -> ErrorCause {
+        match self {
+            HostError::Context { error, .. } | HostError::Advice { error, .. } => error.root_cause(),
+            HostError::Api(ApiError::Kubeconfig(error)) => error.root_cause(),
+            HostError::Several(errors) => errors.last().map_or(ErrorCause::Other, HostError::root_cause),
+            HostError::Io(error)
+            | HostError::Api(ApiError::Unreachable { reason: error, .. })
+            | HostError::Process(ProcessError::Start(_, error))
+            | HostError::Step(StepError { reason: StepErrorReason::File { error, .. }, .. }) => ErrorCause::of(error),
+            HostError::Api(ApiError::ErrorResponse { status: 401 | 403, .. }) => ErrorCause::Refused,
+            HostError::Timeout(_)
+            | HostError::Process(ProcessError::TimedOut(..) | ProcessError::OutputHeldOpen(..)) => ErrorCause::TimedOut,
+            _ => ErrorCause::Other,
+        }
+    }
+}
+
+/// Lets tests compare results.
+#[cfg(test)]
+impl PartialEq for HostError {
+    fn eq(&self, other: &Self) -> bool {
+        self.root_cause() == other.root_cause() && self.to_string() == other.to_string()
+    }
+}
+
+impl From<Errno> for HostError {
+    fn from(errno: Errno) -> Self {
+        HostError::Io(errno.into())
+    }
+}
+
+impl From<serde_json::Error> for HostError {
+    fn from(error: serde_json::Error) -> Self {
+        HostError::unexpected(error)
+    }
+}
+
+impl ErrorCause {
+    fn of(error: &io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ErrorCause::DiskFull,
+            ErrorKind::ReadOnlyFilesystem => ErrorCause::DiskReadOnly,
+            ErrorKind::ConnectionRefused | ErrorKind::PermissionDenied => ErrorCause::Refused,
+            ErrorKind::TimedOut => ErrorCause::TimedOut,
+            _ if error.raw_os_error() == Some(Errno::EIO as i32) => ErrorCause::DiskFault,
+            _ => ErrorCause::Other,
+        }
+    }
+
+    /// Returns the fix, if it is the same whichever operation failed.
+    pub fn suggest_fix(self) -> Option<&'static str> {
+        match self {
+            ErrorCause::DiskFull => Some("make room on /var: a larger disk, or delete what is not needed"),
+            ErrorCause::DiskReadOnly => {
+                Some("restart the machine: /var became read-only, as it does after a fault of its disk")
+            }
+            ErrorCause::DiskFault => Some("replace the disk: it reports input/output errors"),
+            ErrorCause::Refused | ErrorCause::TimedOut | ErrorCause::Other => None,
+        }
+    }
+}
+
+/// [`HostError::context`] and [`HostError::advise`] for results.
+pub trait Context<T> {
+    fn context(self, operation: impl ToString) -> Result<T, HostError>;
+    fn advise(self, advice: impl ToString) -> Result<T, HostError>;
+}
+
+impl<T, E: Into<HostError>> Context<T> for Result<T, E> {
+    fn context(self, operation: impl ToString) -> Result<T, HostError> {
+        self.map_err(|error| error.into().context(operation))
+    }
+
+    fn advise(self, advice: impl ToString) -> Result<T, HostError> {
+        self.map_err(|error| error.into().advise(advice))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::time::Duration;
+
+    use crate::host::error::*;
+    use crate::host::kubernetes::api::fake_server::{create_authority, create_client};
+
+    #[test]
+    fn cause_survives_context_and_advice() {
+        let error =
+            std::fs::write("/dev/full", "x").context("write a").advise("It is unchanged").context("boot").unwrap_err();
+        assert_eq!(error.to_string(), "boot: write a: No space left on device (os error 28). It is unchanged");
+        assert_eq!(error.root_cause(), ErrorCause::DiskFull);
+        assert_eq!(HostError::unexpected(error.to_string()).root_cause(), ErrorCause::Other, "a sentence is no cause");
+    }
+
+    #[test]
+    fn only_disk_errors_have_a_general_fix() {
+        let fixes = [Errno::EDQUOT, Errno::EROFS, Errno::EIO, Errno::EACCES]
+            .map(|errno| HostError::from(errno).root_cause().suggest_fix()?.split(' ').next());
+        assert_eq!(fixes, [Some("make"), Some("restart"), Some("replace"), None]);
+    }
+
+    #[test]
+    fn silent_server_differs_from_a_closed_port() {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let api = create_client(&create_authority(), &format!("https://{}", silent.local_addr().unwrap()));
+        let error = api.get_with_timeout("/x", Duration::from_millis(50)).unwrap_err();
+        assert_eq!(HostError::from(error).root_cause(), ErrorCause::TimedOut);
+        let error = create_client(&create_authority(), "https://127.0.0.1:1").get("/x").unwrap_err();
+        assert_eq!(HostError::from(error).root_cause(), ErrorCause::Refused);
+    }
+}
