@@ -28,7 +28,7 @@ pub fn build_kubeboot(cache: &Cache) -> Result<PathBuf> {
         // Cargo compares times. It would consider files up to date that another checkout compiled after this one was
         // changed.
         let mut clean = build_cargo_command(&target);
-        clean.args(["clean", "--quiet", "--release", "--package", "kubeboot", "--target", TARGET_TRIPLE]);
+        clean.args(["clean", "--quiet", "--release", "--workspace", "--target", TARGET_TRIPLE]);
         command::run_command(&mut clean, "remove kubeboot's earlier build")?;
         let built = compile_kubeboot(&target)?;
         // Otherwise the cache would keep a binary of the changed sources under the key of the old ones.
