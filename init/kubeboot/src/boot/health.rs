@@ -15,6 +15,7 @@ use model::token::compute_fingerprint;
 use protocol::admin::known_clusters::format_fingerprint;
 use protocol::admin::{key_line, objects};
 use serde::Serialize;
+use tracing::{error, warn};
 
 use crate::host::enrolment::store::{EnrolmentStore, RenewableApiClient};
 use crate::host::error::{Context, HostError};
@@ -59,7 +60,7 @@ pub fn run(_: &Args) -> Exit {
     match wait_until_healthy(&root, &mut events) {
         Ok(()) => Exit::Success,
         Err(error) => {
-            eprintln!("kubeboot: {error}");
+            error!("{error}");
             events.emit(EventKind::Error { command: "health".to_owned(), message: error.to_string() });
             Exit::Failure
         }
@@ -227,8 +228,8 @@ pub(crate) fn mark_ready(root: &SystemRoot) {
     }
     let text = format!("Ready for the first time at {} seconds since 1970\n", clock::unix_seconds());
     if let Err(error) = files::write_atomic(&marker, text.as_bytes(), 0o600) {
-        eprintln!(
-            "kubeboot: can't write {}: {error}. If etcd's data is lost, the next boot does not notice. It tries \
+        warn!(
+            "can't write {}: {error}. If etcd's data is lost, the next boot does not notice. It tries \
              to write this file again. Fix: check the disk that holds /var",
             paths::WAS_READY
         );
@@ -258,7 +259,7 @@ fn print_join_command(root: &SystemRoot, this_node: &ThisNode, console: &mut Con
             console.print_secret(|colors| console_text::render_next_worker(&token, this_node.node.address, colors))
         }
         Err(reason) => {
-            eprintln!("kubeboot: no token was created for the next machine: {reason}. Fix: kubeboot token create")
+            warn!("no token was created for the next machine: {reason}. Fix: kubeboot token create")
         }
     }
 }

@@ -12,6 +12,7 @@ use model::exit::Exit;
 use model::settings::quote_input;
 use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
+use tracing::{error, info, warn};
 
 use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
@@ -62,14 +63,14 @@ pub fn run(args: &Args) -> Exit {
             let took = clock::monotonic().saturating_sub(start);
             match outcome {
                 // The console shows only what changed something.
-                StepOutcome::Skipped => println!("{step}"),
+                StepOutcome::Skipped => info!("{step}"),
                 _ => Console::open(&root).print(|colors| console_text::format_step(outcome, &step, took, colors)),
             }
             EventWriter::open(&root).emit(EventKind::Step { step, outcome, seconds: took.as_secs_f64() });
             Exit::Success
         }
         Err(error) => {
-            eprintln!("kubeboot: {error}");
+            error!("{error}");
             Exit::Failure
         }
     }
@@ -101,7 +102,7 @@ fn import_volume(root: &SystemRoot) -> Result<ImportSummary, HostError> {
         .context(format!("can't mount the volume labelled {VOLUME_LABEL}"))?;
     let result = import_archives(root, &target).and_then(|summary| restore_pause_image(root).map(|()| summary));
     if let Err(error) = mounts::unmount(&target, false) {
-        eprintln!("kubeboot: can't unmount {}: {error}", target.display());
+        warn!("can't unmount {}: {error}", target.display());
     }
     result
 }

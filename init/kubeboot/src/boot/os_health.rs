@@ -5,6 +5,7 @@
 
 use model::exit::Exit;
 use model::paths;
+use tracing::error;
 
 use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
@@ -20,7 +21,7 @@ pub fn run(_: &Args) -> Exit {
     match check_os(&SystemRoot::host()) {
         Ok(()) => Exit::Success,
         Err(error) => {
-            eprintln!("kubeboot: {error}");
+            error!("{error}");
             Exit::Failure
         }
     }

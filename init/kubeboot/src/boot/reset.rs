@@ -7,6 +7,7 @@ use std::path::Path;
 use model::console_text::ErrorReport;
 use model::paths;
 use model::sources::reset::{self, ResetDecision};
+use tracing::warn;
 
 use crate::host::files;
 use crate::host::files::directory_removal;
@@ -57,11 +58,11 @@ fn record_requested_reset(initrd: &SystemRoot, real: &SystemRoot, marker: &Path)
     }
     match reset::decide_reset(sources::read_reset_request(initrd).as_deref(), read_reset_id(real).as_deref()) {
         ResetDecision::NotRequested => {}
-        ResetDecision::WrongId(message) => eprintln!("kubeboot: {message}"),
+        ResetDecision::WrongId(message) => warn!("{message}"),
         ResetDecision::Reset => {
             if let Err(error) = files::write_atomic(marker, b"requested by kubeboot.reset=\n", 0o600) {
-                eprintln!(
-                    "kubeboot: can't write {}: {error}. Nothing was reset; the next boot tries again. Fix: check the \
+                warn!(
+                    "can't write {}: {error}. Nothing was reset; the next boot tries again. Fix: check the \
                      disk that holds /var",
                     paths::RESET_REQUEST
                 );

@@ -211,7 +211,13 @@ pub fn main() -> std::process::ExitCode {
         }
     };
     match command_line.command {
-        Command::Agent(_) | Command::Balancer(_) => log::start_service_log(),
+        Command::Agent(_)
+        | Command::Balancer(_)
+        | Command::Health(_)
+        | Command::Images(_)
+        | Command::Initrd(_)
+        | Command::OsHealth(_)
+        | Command::Slot(_) => log::start_service_log(),
         _ => log::start_command_log(),
     }
     run_command(command_line.command, &command_line.target).into()

@@ -16,6 +16,7 @@ use model::paths;
 use model::settings::validate_inputs;
 use model::sources::{self, RawSources};
 use model::timeline::EventKind;
+use tracing::{error, warn};
 
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
@@ -111,8 +112,8 @@ fn write_machine_id(real: &SystemRoot) -> Result<(), ErrorReport> {
         Some(id) => id,
         None => {
             if files::exists(&path) {
-                eprintln!(
-                    "kubeboot: {} is damaged: expected 32 hexadecimal digits. The machine gets a new ID: its journal \
+                warn!(
+                    "{} is damaged: expected 32 hexadecimal digits. The machine gets a new ID: its journal \
                      starts a new directory, and its DHCP address may change",
                     path.display()
                 );
@@ -134,7 +135,7 @@ fn write_host_name(real: &SystemRoot) {
     if let Some(name) = node.as_ref().and_then(|node| node.get("name")).and_then(|name| name.as_str())
         && let Err(report) = write_volatile_file(&real.path("/etc/hostname"), &format!("{name}\n"), 0o644)
     {
-        eprintln!("kubeboot: {}", report.to_line());
+        error!("{}", report.to_line());
     }
 }
 

@@ -20,6 +20,7 @@ use model::slots::{
 use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
 use table::SlotTableFile;
+use tracing::{error, info, warn};
 
 use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
@@ -38,7 +39,7 @@ type MountRelease<'a> =
 pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
     if mounts::is_mount_point(&root.path(paths::RELEASE_MOUNT)) && files::exists(&root.path(paths::ACTIVE_RELEASE)) {
-        println!("A release is already mounted; nothing was changed.");
+        info!("A release is already mounted; nothing was changed.");
         return Exit::Success;
     }
     let start = clock::monotonic();
@@ -55,7 +56,7 @@ pub fn run(_: &Args) -> Exit {
             Exit::Success
         }
         Err(error) => {
-            eprintln!("kubeboot: {error}");
+            error!("{error}");
             EventWriter::open(&root).emit(EventKind::Error { command: "slot".to_owned(), message: error.to_string() });
             Exit::Failure
         }
@@ -95,7 +96,7 @@ fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<Active
                 return Ok(active);
             }
             Err(error) => {
-                eprintln!("kubeboot: {location} can't be used: {error}");
+                warn!("{location} can't be used: {error}");
                 activator.record_failure(location, &error);
                 skipped.push((location, error));
             }
@@ -155,13 +156,13 @@ impl ReleaseActivator<'_> {
         if location == ReleaseLocation::Factory
             && let Err(error) = self.table.raise_lowest_release(lowest_allowed)
         {
-            eprintln!("kubeboot: {error}");
+            warn!("{error}");
         }
     }
 
     fn record_transition(&mut self, slot: Slot, transition: SlotTransition) {
         if let Err(error) = self.table.apply_transition(slot, transition) {
-            eprintln!("kubeboot: {error}");
+            warn!("{error}");
         }
     }
 
@@ -193,18 +194,18 @@ fn count_boot(root: &SystemRoot) -> u64 {
         Ok(None) => 0,
         Ok(Some(bytes)) => {
             std::str::from_utf8(&bytes).ok().and_then(|text| text.trim().parse().ok()).unwrap_or_else(|| {
-                eprintln!("kubeboot: {} is damaged: expected a number. The count starts again", paths::BOOT_COUNT);
+                warn!("{} is damaged: expected a number. The count starts again", paths::BOOT_COUNT);
                 0
             })
         }
         Err(error) => {
-            eprintln!("kubeboot: can't read {}: {error}", paths::BOOT_COUNT);
+            warn!("can't read {}: {error}", paths::BOOT_COUNT);
             0
         }
     };
     let boot: u64 = u64::saturating_add(before, 1);
     if let Err(error) = files::write_atomic(&path, format!("{boot}\n").as_bytes(), 0o644) {
-        eprintln!("kubeboot: can't write {}: {error}", paths::BOOT_COUNT);
+        warn!("can't write {}: {error}", paths::BOOT_COUNT);
     }
     boot
 }

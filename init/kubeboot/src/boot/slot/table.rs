@@ -3,6 +3,7 @@
 use model::paths;
 use model::release::{ReleaseKeys, ReleaseVersion};
 use model::slots::{self, Slot, SlotTableError, SlotTransition, Slots};
+use tracing::warn;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files;
@@ -40,9 +41,9 @@ impl<'a> SlotTableFile<'a> {
         match read {
             Ok(slots) => SlotTableFile { root, slots, is_readable: true },
             Err((reason, fix)) => {
-                eprintln!("kubeboot: {reason}. Only the factory release can be used. Fix: {fix}");
+                warn!("{reason}. Only the factory release can be used. Fix: {fix}");
                 let lowest_allowed = releases::find_lowest_allowed_release(root, keys).unwrap_or_else(|error| {
-                    eprintln!("kubeboot: can't list {}: {error}", paths::RELEASES);
+                    warn!("can't list {}: {error}", paths::RELEASES);
                     None
                 });
                 SlotTableFile { root, slots: Slots { lowest_allowed, ..Slots::default() }, is_readable: false }
