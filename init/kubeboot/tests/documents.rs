@@ -64,6 +64,7 @@ fn documented_boot_errors_exist_in_the_sources() {
     let sources = [
         "kubeboot/src/boot/mod.rs",
         "kubeboot/src/boot/context.rs",
+        "kubeboot/src/boot/remote_files.rs",
         "kubeboot/src/boot/reporter.rs",
         "kubeboot/src/boot/initrd/mod.rs",
         "kubeboot/src/boot/reset.rs",

@@ -7,11 +7,13 @@ use std::process::Command;
 use anyhow::{Context, Error, Result, ensure};
 use image_builder::command::run_command;
 use image_builder::find_repository_root;
+use image_builder::oci::build_image_archive;
 use model::paths;
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
 use model::timeline::EventKind;
-use serde_json::Value;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use super::{attacks, workload};
 use crate::disk::MountedVar;
@@ -75,6 +77,12 @@ pub const SCENARIOS: &[Scenario] = &[
         requirements: ONE_MACHINE,
         schedule: Schedule::Sampled(1),
         run: check_config_drive,
+    },
+    Scenario {
+        name: "A founder downloads the settings of its Ignition config, and boots again without the server",
+        requirements: ONE_MACHINE,
+        schedule: Schedule::Sampled(2),
+        run: check_ignition,
     },
     Scenario {
         name: "A network-config sets the address of the node, whatever address the machine had before",
@@ -290,6 +298,41 @@ fn check_config_drive(env: &mut TestEnvironment) -> Result<()> {
         [("openstack/latest/user_data", CLOUD_CONFIG), ("openstack/latest/meta_data.json", "{\"uuid\": \"a-test\"}")];
     let volume = volumes::create_user_data_volume(&env.folder, VolumeFormat::Iso9660, "config-2", &files)?;
     check_pinned_settings(env, volume, "config-2")
+}
+
+fn check_ignition(env: &mut TestEnvironment) -> Result<()> {
+    // A registry serves any blob by its digest, so it can be the web server.
+    let archive = env.folder.join("settings.tar");
+    fs::write(&archive, build_image_archive("a/settings:1", &json!({}), TOML_USER_DATA.as_bytes())?)?;
+    let (listener, address) = env.backend.listen_for_machines(&env.network)?;
+    let server = Registry::serve_archive(listener, &archive, &env.folder.join("registry"))?;
+    let digest = format!("{:x}", Sha256::digest(TOML_USER_DATA));
+    let source = format!("http://{address}/v2/settings/blobs/sha256:{digest}");
+    let contents = json!({"source": source, "verification": {"hash": format!("sha256-{digest}")}});
+    let config = json!({
+        "ignition": {"version": "3.4.0"},
+        "storage": {"files": [{"path": "/etc/kubeboot/kubeboot.toml", "contents": contents}]},
+        "systemd": {"units": [{"name": "docker.service", "enabled": true}]},
+    });
+    let volume = volumes::create_user_data_volume(
+        &env.folder,
+        VolumeFormat::Vfat,
+        "cidata",
+        &[("user-data", &config.to_string())],
+    )?;
+    let disk = env.create_disk()?;
+    let mut start_machine = || {
+        let mut spec = env.build_spec(&disk);
+        spec.volumes.push(Volume::read_only(volume.clone()));
+        env.start_machine(spec)
+    };
+    let mut machine = start_machine()?;
+    await_configured(&*machine)?;
+    check_contains(&machine.console().text(), &["not applied: systemd"])?;
+    machine.cut_power()?;
+    drop((machine, server));
+    let machine = start_machine()?;
+    env.await_ready(machine)?.kubectl.run(&["get", "node", "from-user-data"]).map(drop)
 }
 
 fn check_network_config(env: &mut TestEnvironment) -> Result<()> {

@@ -13,7 +13,8 @@ use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, PlanStep, StateError};
 use model::preflight::{self, Severity};
 use model::release::ReleaseVersion;
 use model::settings::pinned::{self, PinnedSettings};
-use model::settings::{Role, Settings, ValidatedSettings};
+use model::settings::{Role, Settings, ValidatedSettings, validate_inputs};
+use model::sources::parse_sources;
 use model::timeline::StepOutcome;
 use model::token::{JoinToken, NodeRole, Seed, Token};
 use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
@@ -21,6 +22,7 @@ use protocol::enrolment::join_attempt;
 use protocol::enrolment::join_handshake::check_token_role;
 use protocol::enrolment::message::ConnectionPurpose;
 
+use crate::boot::download_remote_files;
 use crate::boot::reporter::{BootReporter, CommandError};
 use crate::host::admin::admin_cache;
 use crate::host::error::HostError;
@@ -82,10 +84,18 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// The settings are invalid, or the pinned ones can't be read.
-pub fn load_effective_config(root: &SystemRoot, reporter: &mut BootReporter) -> Result<EffectiveConfig, CommandError> {
+pub fn load_effective_config(
+    root: &SystemRoot,
+    reporter: &mut BootReporter,
+    address_wait: AddressWait,
+) -> Result<EffectiveConfig, CommandError> {
     let pinned_text = files::read_optional(&root.path(paths::PINNED_SETTINGS))
         .map_err(|error| build_damaged_settings_error(&error.to_string()))?;
-    let current = reporter.time_step("read the settings", || sources::load_settings(root));
+    let mut raw_sources = reporter.time_step("read the settings", || sources::gather_sources(root));
+    if pinned_text.is_none() {
+        download_remote_files(root, reporter, &mut raw_sources, address_wait)?;
+    }
+    let current = validate_inputs(parse_sources(&raw_sources));
     let Some(text) = pinned_text else {
         let current = current.map_err(|problems| CommandError {
             exit: Exit::BadInput,
@@ -500,7 +510,10 @@ mod tests {
         for path in ["/proc", "/var", "/var/lib", paths::STATE] {
             files::create_directory(&root.path(path), 0o755).unwrap();
         }
-        let load = || load_effective_config(&root, &mut BootReporter::silent("plan")).map(|config| config.settings);
+        let load = || {
+            load_effective_config(&root, &mut BootReporter::silent("plan"), AddressWait::None)
+                .map(|config| config.settings)
+        };
         files::write_volatile(&root.path("/proc/cmdline"), b"kubeboot.rloe=init", 0o600).unwrap();
         assert_eq!(load().map_err(|error| error.exit), Err(Exit::BadInput));
         files::write_volatile(&root.path(paths::PINNED_SETTINGS), b"{", 0o600).unwrap();
@@ -522,7 +535,9 @@ mod tests {
             missing.iter().rev().for_each(|folder| files::create_directory(folder, 0o755).unwrap());
             files::write_volatile(&path, text.as_bytes(), 0o600).unwrap();
         };
-        let load_admins = || load_effective_config(&root, &mut BootReporter::silent("plan")).unwrap().settings.admin;
+        let load_admins = || {
+            load_effective_config(&root, &mut BootReporter::silent("plan"), AddressWait::None).unwrap().settings.admin
+        };
         write(paths::PINNED_SETTINGS, pinned.to_json());
         write(paths::IMAGE_SETTINGS, format!("admin = [\"{}\"]", key("baked")));
         assert_eq!(load_admins(), [key("baked")]);

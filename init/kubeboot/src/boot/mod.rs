@@ -7,6 +7,7 @@ pub mod images;
 pub mod initrd;
 mod joining;
 pub mod os_health;
+mod remote_files;
 mod reporter;
 mod reset;
 pub mod slot;
@@ -26,6 +27,7 @@ use model::timeline::{EventKind, StepOutcome};
 use model::token::{NodeRole, Seed, compute_fingerprint};
 use model::{kubernetes, paths};
 use protocol::discovery::{DiscoveredControlPlanes, DiscoveryKey, console_text as discovery_text};
+pub use remote_files::download_remote_files;
 pub use reporter::{BootReporter, CommandError};
 
 use crate::host::error::{Context, HostError};
@@ -58,7 +60,7 @@ pub fn run(_: &Args) -> Exit {
 }
 
 fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, CommandError> {
-    let config = match load_effective_config(root, reporter) {
+    let config = match load_effective_config(root, reporter, AddressWait::Boot) {
         Ok(config) => config,
         Err(error) => {
             configure_event_device(root, reporter, sources::read_report_device(root).as_deref());
@@ -67,7 +69,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     };
     let settings = &config.settings;
     configure_event_device(root, reporter, settings.report.as_deref());
-    configure_operating_system(root, reporter, settings);
+    configure_operating_system(root, reporter, &settings.os);
     let Some(role) = check_role(&config)? else {
         systemd::notify_status("no role was given: asking on the console");
         start_unit(reporter, "kubeboot-console.service");
@@ -146,8 +148,8 @@ fn mount_kubernetes_directories(root: &SystemRoot) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn configure_operating_system(root: &SystemRoot, reporter: &mut BootReporter, settings: &model::settings::Settings) {
-    let applied = os::apply_os_settings(root, &settings.os);
+fn configure_operating_system(root: &SystemRoot, reporter: &mut BootReporter, settings: &model::settings::OsSettings) {
+    let applied = os::apply_os_settings(root, settings);
     for error in &applied.errors {
         reporter.note(error);
     }
@@ -163,7 +165,7 @@ fn configure_operating_system(root: &SystemRoot, reporter: &mut BootReporter, se
             reporter.note(&format!("{unit} was not restarted for its new configuration: {error}"));
         }
     }
-    for problem in os::find_ineffective_sysctls(root, &settings.os) {
+    for problem in os::find_ineffective_sysctls(root, settings) {
         reporter.note(&format!("write_files: {problem}"));
     }
 }

@@ -7,10 +7,11 @@ use model::settings::description::{DescribedSetting, describe_given_settings};
 use model::sources::REJECTED_STATE;
 use serde_json::json;
 
-use crate::boot::{CommandError, EffectiveConfig, check_role};
+use crate::boot::{AddressWait, BootReporter, CommandError, EffectiveConfig, check_role, download_remote_files};
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
 use crate::host::machine::sources;
+use crate::host::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -27,6 +28,9 @@ pub struct Args {
     /// Everything that one machine gets: files, folders with the files of a volume, kernel parameters
     #[arg(value_name = "FILE|VOLUME|KEY=VALUE", required = true)]
     sources: Vec<String>,
+    /// Don't download the remote files of an Ignition config
+    #[arg(long)]
+    offline: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
@@ -37,9 +41,17 @@ pub fn run(args: &Args) -> Exit {
 }
 
 fn check_sources(args: &Args) -> Result<Exit, CommandError> {
-    let validated = sources::read_named_sources(&args.sources)
-        .validate()
-        .map_err(|report| CommandError { exit: Exit::BadInput, report })?;
+    let mut sources = sources::read_named_sources(&args.sources).into_sources();
+    if !args.offline {
+        download_remote_files(
+            &SystemRoot::host(),
+            &mut BootReporter::silent("check"),
+            &mut sources,
+            AddressWait::None,
+        )?;
+    }
+    let validated =
+        model::sources::check_sources(&sources).map_err(|report| CommandError { exit: Exit::BadInput, report })?;
     let (settings, warnings) = (describe_given_settings(&validated), validated.warnings.clone());
     let role = check_role(&EffectiveConfig::for_new_machine(validated)).map_err(|error| CommandError {
         report: ErrorReport { state: REJECTED_STATE.to_owned(), ..error.report },
@@ -87,7 +99,7 @@ mod tests {
         let (token, user_data, volume) = (token.as_str(), user_data.as_str(), folder.path().to_str().unwrap());
         let check = |sources: &[&str]| {
             let sources = sources.iter().map(|source| (*source).to_owned()).collect();
-            check_sources(&Args { sources, output: OutputFormat::Json }).map_err(|error| {
+            check_sources(&Args { sources, offline: false, output: OutputFormat::Json }).map_err(|error| {
                 assert_eq!(error.report.state, REJECTED_STATE);
                 error.exit
             })

@@ -53,7 +53,7 @@ type PlannedChanges = (Vec<PlanStep>, Vec<String>);
 /// Returns `None` if the machine has no role.
 fn plan_changes(root: &SystemRoot) -> Result<Option<PlannedChanges>, CommandError> {
     let mut reporter = BootReporter::silent("plan");
-    let config = load_effective_config(root, &mut reporter)?;
+    let config = load_effective_config(root, &mut reporter, AddressWait::None)?;
     let Some(role) = check_role(&config)? else { return Ok(None) };
     let context = BootContext::gather(root, &mut reporter, &config, role, AddressWait::None)?;
     let steps = context.plan_steps(root).map_err(|reason| CommandError::damaged(&reason))?;

@@ -33,7 +33,8 @@ pub fn run(args: &Args) -> Exit {
 
 fn check_machine(args: &Args) -> Result<Exit, CommandError> {
     let root = SystemRoot::host();
-    let settings = boot::load_effective_config(&root, &mut BootReporter::silent("preflight"))?.settings;
+    let settings =
+        boot::load_effective_config(&root, &mut BootReporter::silent("preflight"), boot::AddressWait::None)?.settings;
     let role = args.role.or(settings.role).unwrap_or(Role::Init);
     let report = preflight::run_checks(&facts::gather_facts_with(&root, LatencyProbe::Always), &settings, role);
     print_text(&match args.output {

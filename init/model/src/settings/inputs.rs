@@ -6,6 +6,7 @@ use zeroize::Zeroizing;
 
 use crate::settings::redaction::redact_name;
 use crate::settings::{EtcFile, NetworkdFile, Origin, SettingError, SettingWarning, Source};
+use crate::sources::RemoteFile;
 
 /// Maximum length of the list of what was not applied, in characters.
 const MAX_NOT_APPLIED_LENGTH: usize = 200;
@@ -61,6 +62,8 @@ pub struct Fragment {
     /// Documents of a kind that kubeboot does not read. They are problems on a machine that gets its role from no other
     /// source.
     pub unsupported_documents: Vec<SettingError>,
+    /// Files that have not been downloaded.
+    pub remote_files: Vec<RemoteFile>,
 }
 
 impl Fragment {
@@ -74,6 +77,7 @@ impl Fragment {
             warnings: Vec::new(),
             not_applied: Vec::new(),
             unsupported_documents: Vec::new(),
+            remote_files: Vec::new(),
         }
     }
 
@@ -137,6 +141,8 @@ pub struct Inputs {
     pub warnings: Vec<SettingWarning>,
     /// The documents of all sources that kubeboot does not read.
     pub unsupported_documents: Vec<SettingError>,
+    /// Files that have not been downloaded.
+    pub remote_files: Vec<RemoteFile>,
 }
 
 impl Inputs {
@@ -151,10 +157,12 @@ impl Inputs {
             problems: Vec::new(),
             warnings: Vec::new(),
             unsupported_documents: Vec::new(),
+            remote_files: Vec::new(),
         };
         for fragment in fragments {
             merged.warnings.extend(fragment.not_applied_warning());
             merged.unsupported_documents.extend(fragment.unsupported_documents);
+            merged.remote_files.extend(fragment.remote_files);
             for (key, value) in fragment.values {
                 let first = merged.values.entry(key).or_insert_with(|| value.clone());
                 merged.problems.extend(find_volume_conflict(key, first, &value));

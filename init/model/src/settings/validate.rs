@@ -47,13 +47,19 @@ pub fn parse_report_device(inputs: Inputs) -> Option<String> {
 }
 
 /// Validates merged inputs. Returns every error at once, those of the sources first.
-pub fn validate_inputs(inputs: Inputs) -> Result<ValidatedSettings, Vec<SettingError>> {
+pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<SettingError>> {
     let mut validator = Validator { values: inputs.values, problems: inputs.problems };
     validator.reject_misplaced_tokens();
     let token = validator.parse_token();
     let settings = validator.parse_settings();
     validator.check_related_keys(&settings, token.as_ref());
     let mut warnings = inputs.warnings;
+    for file in &inputs.remote_files {
+        let text = format!("{} was not downloaded, so its contents are not checked", quote_input(file.path()));
+        warnings.push(SettingWarning { origin: file.origin.clone(), text });
+        // An incomplete list would look like a change of the pinned one.
+        inputs.os.write_files = None;
+    }
     match settings.role {
         // The role is known, so user-data that is a script or another system's configuration is not for kubeboot.
         Some(_) => warnings.extend(inputs.unsupported_documents.into_iter().map(|document| {

@@ -2,28 +2,37 @@
 //! settings as a file, the host name, ssh keys, and files below /etc by the same rules as a cloud-config. One warning
 //! names all other keys.
 
-use data_url::{DataUrl, DataUrlError};
-use ignition_config::v3_6::{File, User};
-use serde::Deserialize;
-use zeroize::{Zeroize as _, Zeroizing};
+mod resource;
 
-use crate::settings::{EtcFile, Fragment, Origin, SettingError, Source, quote_input};
+use std::collections::BTreeMap;
+
+use ignition_config::v3_6::{File, Security, User};
+pub use resource::{ContentsError, RemoteFile};
+use serde::Deserialize;
+use zeroize::Zeroize as _;
+
+use crate::settings::{EtcFile, Fragment, Origin, SettingError, Source, is_pem_certificate, quote_input};
 use crate::sources::tree::{self, DocumentNode, DocumentValue};
-use crate::sources::{SecretBytes, add_syntax_error, cloud_config, decode_text, gzip, read_toml};
+use crate::sources::{MAX_SOURCE_BYTES, SecretBytes, add_syntax_error, cloud_config, decode_text, read_toml};
 
 /// The file with kubeboot's settings. It is read, not written.
 const SETTINGS_PATH: &str = "/etc/kubeboot/kubeboot.toml";
 /// The file with the host name. It is read, not written.
 const HOSTNAME_PATH: &str = "/etc/hostname";
+/// Limits the downloads of one source.
+const MAX_REMOTE_FILES: usize = 16;
 
 /// The keys that this module reads.
-const KNOWN_KEYS: [&str; 11] = [
+const KNOWN_KEYS: [&str; 14] = [
     "ignition.config",
+    "ignition.security.tls.certificateAuthorities",
     "ignition.version",
     "passwd.users.name",
     "passwd.users.sshAuthorizedKeys",
     "storage.files.contents.compression",
+    "storage.files.contents.httpHeaders",
     "storage.files.contents.source",
+    "storage.files.contents.verification.hash",
     "storage.files.group",
     "storage.files.mode",
     "storage.files.overwrite",
@@ -35,8 +44,14 @@ const KNOWN_KEYS: [&str; 11] = [
 /// earlier ones.
 #[derive(Deserialize)]
 struct AppliedConfig {
+    ignition: AppliedHeader,
     passwd: Option<AppliedPasswd>,
     storage: Option<AppliedStorage>,
+}
+
+#[derive(Deserialize)]
+struct AppliedHeader {
+    security: Option<Security>,
 }
 
 #[derive(Deserialize)]
@@ -57,12 +72,7 @@ impl Drop for AppliedPasswd {
 
 impl Drop for AppliedStorage {
     fn drop(&mut self) {
-        for file in self.files.iter_mut().flatten() {
-            for resource in file.contents.iter_mut().chain(file.append.iter_mut().flatten()) {
-                resource.source.zeroize();
-                resource.http_headers.iter_mut().flatten().for_each(|header| header.value.zeroize());
-            }
-        }
+        self.files.iter_mut().flatten().for_each(resource::wipe_secrets);
     }
 }
 
@@ -81,8 +91,10 @@ pub fn read_ignition(fragment: &mut Fragment, bytes: &[u8]) {
     match serde_json::from_str::<AppliedConfig>(text) {
         Ok(config) => {
             read_users(fragment, config.passwd.iter().flat_map(|passwd| passwd.users.iter().flatten()));
+            let authorities = read_authorities(fragment, &config.ignition);
             read_files(
                 fragment,
+                &authorities,
                 config.storage.as_ref().and_then(|storage| storage.files.as_deref()).unwrap_or_default(),
             );
         }
@@ -158,34 +170,103 @@ fn read_users<'a>(fragment: &mut Fragment, users: impl Iterator<Item = &'a User>
     }
 }
 
-fn read_files(fragment: &mut Fragment, files: &[File]) {
+/// Returns the certificate authorities for remote sources, in PEM.
+fn read_authorities(fragment: &mut Fragment, header: &AppliedHeader) -> Vec<u8> {
+    let tls = header.security.iter().flat_map(|security| &security.tls);
+    let mut pem = Vec::new();
+    for authority in tls.flat_map(|tls| tls.certificate_authorities.iter().flatten()) {
+        match resource::decode_inline(Some(authority)) {
+            Ok(contents)
+                if pem.len() + contents.len() < MAX_SOURCE_BYTES
+                    && str::from_utf8(&contents).is_ok_and(is_pem_certificate) =>
+            {
+                pem.extend(contents.iter().chain(b"\n"))
+            }
+            result => {
+                let actual = result.map_or_else(|error| error.to_string(), |_| "other contents".to_owned());
+                let origin = Origin::from_source(fragment.source.clone());
+                let problem = SettingError::unexpected(origin, actual, "certificates in PEM, as a data URL");
+                fragment.problems.push(problem.with_key("ignition.security.tls.certificateAuthorities"));
+                break;
+            }
+        }
+    }
+    pem
+}
+
+fn read_files(fragment: &mut Fragment, authorities: &[u8], files: &[File]) {
     let origin = Origin::from_source(fragment.source.clone());
-    let read = files.iter().take(cloud_config::MAX_ENTRIES).filter_map(|file| read_file(fragment, file));
-    let written: Vec<EtcFile> = read.collect();
+    let mut written = Vec::new();
+    // The existing contents, to which `append` adds, are unknown here. The warning about unsupported keys names it.
+    for file in
+        files.iter().take(cloud_config::MAX_ENTRIES).filter(|file| file.append.as_ref().is_none_or(Vec::is_empty))
+    {
+        match resource::needs_download(file.contents.as_ref()) {
+            // A file that would not be written is not downloaded.
+            Ok(true) if !is_wanted(fragment, file, &[]) => {}
+            Ok(true) if fragment.remote_files.len() >= MAX_REMOTE_FILES => {
+                let problem =
+                    SettingError::unexpected(origin, "more remote files", format!("at most {MAX_REMOTE_FILES}"));
+                return fragment.problems.push(problem.with_key("storage.files"));
+            }
+            Ok(true) => fragment.remote_files.push(RemoteFile {
+                origin: origin.clone(),
+                authorities: authorities.to_vec(),
+                file: file.clone(),
+            }),
+            checked => written.extend(read_file(
+                fragment,
+                file,
+                checked.and_then(|_| resource::decode_inline(file.contents.as_ref())),
+            )),
+        }
+    }
+    add_files(fragment, files.len(), written);
+}
+
+/// Reads the fragment's remote files whose bodies are among `downloads`. The others stay in the fragment.
+pub fn read_downloads(fragment: &mut Fragment, downloads: &BTreeMap<Vec<u8>, SecretBytes>) {
+    let mut written = Vec::new();
+    for remote in std::mem::take(&mut fragment.remote_files) {
+        match downloads.get(&remote.request_id()) {
+            Some(body) => written.extend(read_file(fragment, &remote.file, remote.decode_body(body))),
+            None => fragment.remote_files.push(remote),
+        }
+    }
+    add_files(fragment, written.len(), written);
+}
+
+fn add_files(fragment: &mut Fragment, count: usize, written: Vec<EtcFile>) {
     // An empty list would replace the files of sources with a lower rank.
-    if !written.is_empty() || files.len() > cloud_config::MAX_ENTRIES {
-        cloud_config::add_files(fragment, "storage.files", origin, files.len(), written);
+    if !written.is_empty() || count > cloud_config::MAX_ENTRIES {
+        cloud_config::add_files(
+            fragment,
+            "storage.files",
+            Origin::from_source(fragment.source.clone()),
+            count,
+            written,
+        );
     }
 }
 
+/// Returns whether kubeboot reads or writes the file. Otherwise records why not.
+fn is_wanted(fragment: &mut Fragment, file: &File, contents: &[u8]) -> bool {
+    let origin = Origin::from_source(fragment.source.clone());
+    matches!(file.path.as_str(), SETTINGS_PATH | HOSTNAME_PATH)
+        || cloud_config::check_file(fragment, &format!("storage.files {}", file.path), origin, &file.path, contents)
+}
+
 /// Reads a file. Returns it if it is to be written.
-fn read_file(fragment: &mut Fragment, file: &File) -> Option<EtcFile> {
-    // The existing contents, to which `append` adds, are unknown here. The warning about unsupported keys names it.
-    if file.append.as_ref().is_some_and(|append| !append.is_empty()) {
-        return None;
-    }
+fn read_file(fragment: &mut Fragment, file: &File, decoded: Result<SecretBytes, ContentsError>) -> Option<EtcFile> {
     let key = format!("storage.files {}", file.path);
     let origin = Origin::from_source(fragment.source.clone());
-    let decoded = decode_contents(file);
     let contents = decoded.as_ref().map_or(&[][..], |contents| contents.as_slice());
-    let is_read_here = matches!(file.path.as_str(), SETTINGS_PATH | HOSTNAME_PATH);
-    if !is_read_here && !cloud_config::check_file(fragment, &key, origin.clone(), &file.path, contents) {
+    if !is_wanted(fragment, file, contents) {
         return None;
     }
-    if let Err(actual) = &decoded {
-        let problem =
-            SettingError::unexpected(origin, actual.as_str(), "the contents as a data URL, because nothing is fetched");
-        let fix = "write the contents into the config, in Butane with contents.inline or contents.local";
+    if let Err(error) = &decoded {
+        let (expected, fix) = error.explain();
+        let problem = SettingError::unexpected(origin, error.to_string(), expected);
         fragment.problems.push(problem.with_key(&key).with_fix(fix));
         return None;
     }
@@ -234,33 +315,4 @@ fn read_mode(fragment: &mut Fragment, key: &str, file: &File) -> Option<u32> {
         fragment.problems.push(SettingError::unexpected(origin, format!("mode {mode}"), expected).with_key(key));
     }
     parsed
-}
-
-/// Decodes a file's contents. An error completes "found …".
-fn decode_contents(file: &File) -> Result<SecretBytes, String> {
-    let resource = file.contents.as_ref();
-    let source = resource.and_then(|resource| resource.source.as_deref()).unwrap_or_default();
-    // Decoding never makes a text longer, so the buffer does not move and leave a copy behind.
-    let mut contents = Zeroizing::new(Vec::with_capacity(source.len()));
-    if source.is_empty() {
-        return Ok(contents);
-    }
-    let url = DataUrl::process(source).map_err(|error| match error {
-        DataUrlError::NotADataUrl => "a remote source".to_owned(),
-        DataUrlError::NoComma => "a data URL without a comma".to_owned(),
-    })?;
-    let fragment = url.decode(|bytes| {
-        contents.extend_from_slice(bytes);
-        Ok::<(), std::convert::Infallible>(())
-    });
-    match fragment {
-        Ok(None) => {}
-        Ok(Some(_)) => return Err("a data URL with `#`, which must be written as %23".to_owned()),
-        Err(_) => return Err("a data URL with wrong base64".to_owned()),
-    }
-    match resource.and_then(|resource| resource.compression.as_deref()) {
-        None | Some("") => Ok(contents),
-        Some("gzip") => gzip::decompress_gzip(&contents),
-        Some(other) => Err(format!("compression {}", quote_input(other))),
-    }
 }

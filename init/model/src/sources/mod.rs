@@ -18,7 +18,10 @@ mod tree;
 mod user_data;
 mod volume;
 
-pub use source_files::{REJECTED_STATE, SourceFiles, quote_parameter};
+use std::collections::BTreeMap;
+
+pub use ignition::{ContentsError, RemoteFile};
+pub use source_files::{REJECTED_STATE, SourceFiles, check_sources, quote_parameter};
 pub use volume::{UserDataVolume, VolumeLayout};
 use zeroize::Zeroizing;
 
@@ -43,6 +46,8 @@ pub struct RawSources {
     pub volumes: Vec<UserDataVolume>,
     /// `/usr/lib/kubeboot/kubeboot.toml`
     pub baked: Option<SecretBytes>,
+    /// The bodies of the remote files that were downloaded, by [`RemoteFile::request_id`].
+    pub downloads: BTreeMap<Vec<u8>, SecretBytes>,
     /// Errors from reading the sources.
     pub problems: Vec<SettingError>,
 }
@@ -55,6 +60,7 @@ pub fn parse_sources(sources: &RawSources) -> Inputs {
     fragments.push(command_line::parse_command_line(&sources.command_line));
     fragments.extend(volume::parse_volumes(&sources.volumes));
     fragments.extend(sources.baked.as_ref().map(|bytes| parse_toml(Source::Baked, bytes)));
+    fragments.iter_mut().for_each(|fragment| ignition::read_downloads(fragment, &sources.downloads));
     let mut inputs = Inputs::merge(fragments);
     inputs.problems.splice(0..0, sources.problems.iter().cloned());
     volume::explain_missing_role(&sources.volumes, &mut inputs);

@@ -95,17 +95,27 @@ impl SourceFiles {
         self.sources.volumes.push(volume);
     }
 
-    /// Parses and validates the sources as a boot does.
-    ///
-    /// # Errors
-    /// A report of every error with its fix.
-    pub fn validate(mut self) -> Result<ValidatedSettings, ErrorReport> {
+    /// Returns the sources as a boot would have read them.
+    pub fn into_sources(mut self) -> RawSources {
         if !self.volume.file_paths.is_empty() {
             self.sources.volumes.push(self.volume);
         }
-        validate_inputs(parse_sources(&self.sources))
-            .map_err(|problems| ErrorReport { state: REJECTED_STATE.to_owned(), ..build_settings_error(&problems) })
+        self.sources
     }
+
+    /// See [`check_sources`].
+    pub fn validate(self) -> Result<ValidatedSettings, ErrorReport> {
+        check_sources(&self.into_sources())
+    }
+}
+
+/// Parses and validates the sources as a boot does.
+///
+/// # Errors
+/// A report of every error with its fix.
+pub fn check_sources(sources: &RawSources) -> Result<ValidatedSettings, ErrorReport> {
+    validate_inputs(parse_sources(sources))
+        .map_err(|problems| ErrorReport { state: REJECTED_STATE.to_owned(), ..build_settings_error(&problems) })
 }
 
 fn origin(path: &str) -> Origin {

@@ -2,6 +2,7 @@
 //! settings, and settings that were typed on the machine.
 
 mod check;
+mod download;
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use check::read_named_sources;
+pub use download::download_file;
 use model::paths;
 use model::settings::{Origin, SettingError, Source, ValidatedSettings, parse_report_device, validate_inputs};
 use model::sources::{MAX_SOURCE_BYTES, RawSources, SecretBytes, UserDataVolume, VolumeLayout, parse_sources, reset};
@@ -46,7 +48,7 @@ const MAX_LISTED_FILES_AND_DEPTH: (usize, usize) = (64, 3);
 /// The directory in which systemd stores credentials that were passed to the whole system.
 const SYSTEM_CREDENTIALS_DIR: &str = "/run/credentials/@system";
 
-/// Reads every source, merges them and validates the result.
+/// Reads every source, merges them and validates the result. Downloads no remote files.
 ///
 /// # Errors
 /// All errors at once. Nothing was changed.

@@ -1,0 +1,155 @@
+//! Downloads the remote files of an Ignition config.
+
+use std::time::Duration;
+
+use model::sources::{MAX_SOURCE_BYTES, RemoteFile, SecretBytes};
+use reqwest::Url;
+use reqwest::redirect::Policy;
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::host::error::{Context, HostError};
+use crate::host::root::SystemRoot;
+use crate::host::{files, http};
+
+/// The certificate authorities of the operating system.
+const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// Time limit for one download.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_REDIRECTS: usize = 5;
+
+/// Downloads a file once, and returns the verified body as the server sent it.
+///
+/// # Errors
+/// They name the server, but not the rest of the URL, which may be a secret.
+pub fn download_file(root: &SystemRoot, file: &RemoteFile) -> Result<SecretBytes, HostError> {
+    let url =
+        Url::parse(file.url()).map_err(HostError::unexpected).context(format!("the source of {}", file.path()))?;
+    let operation = format!("download {} from {}", file.path(), url.origin().ascii_serialization());
+    fetch_body(root, file, url).context(operation)
+}
+
+fn fetch_body(root: &SystemRoot, file: &RemoteFile, url: Url) -> Result<SecretBytes, HostError> {
+    let system = files::read_optional(&root.path(SYSTEM_AUTHORITIES)).context(SYSTEM_AUTHORITIES)?.unwrap_or_default();
+    let mut roots = RootCertStore::empty();
+    for pem in [&system, &file.authorities] {
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).map_while(Result::ok));
+    }
+    // Headers may hold credentials, which a redirect would pass to another server.
+    let redirects = if file.headers().next().is_some() { Policy::none() } else { Policy::limited(MAX_REDIRECTS) };
+    let client = http::configure_client(http::configure_tls(roots).with_no_client_auth());
+    let client = client
+        .https_only(!file.has_digest())
+        .redirect(redirects)
+        .referer(false)
+        .build()
+        .map_err(http::extract_cause)?;
+    let request = file.headers().fold(client.get(url), |request, (name, value)| request.header(name, value));
+    let response = request.timeout(DOWNLOAD_TIMEOUT).send().map_err(http::extract_cause)?;
+    if response.status() != 200 {
+        return Err(HostError::unexpected(format!("expected status 200, found {}", response.status())));
+    }
+    // The buffer never grows, which would leave a copy behind.
+    let mut body = SecretBytes::new(Vec::with_capacity(MAX_SOURCE_BYTES + 1));
+    http::read_body(response, MAX_SOURCE_BYTES as u64, &mut body)?;
+    file.decode_body(&body).map_err(|error| HostError::unexpected(format!("found {error}")))?;
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Read, Write};
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use base64::Engine;
+    use model::settings::Role;
+    use model::sources::{SourceFiles, check_sources, parse_sources};
+    use serde_json::{Value, json};
+    use sha2::{Digest, Sha256};
+
+    use crate::host::kubernetes::api::fake_server::{FakeAuthority, create_authority, issue_certificate};
+    use crate::host::machine::sources::download::*;
+
+    const SETTINGS: &str = "role = 'init'";
+
+    /// Answers one request, over TLS if there is an authority. Returns a URL with a secret.
+    fn serve_once(authority: Option<&FakeAuthority>, status: &str, body: &str) -> String {
+        fn answer(mut stream: impl Read + Write, response: &str) {
+            BufReader::new(&mut stream).lines().map_while(Result::ok).find(String::is_empty);
+            let _ = stream.write_all(response.as_bytes());
+        }
+        let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("{}://{}/a?hunter2", authority.map_or("http", |_| "https"), listener.local_addr().unwrap());
+        let tls = authority.map(issue_certificate).map(|(certificate, key)| {
+            let config = rustls::ServerConfig::builder().with_no_client_auth();
+            let config = config.with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap());
+            rustls::ServerConnection::new(Arc::new(config.unwrap())).unwrap()
+        });
+        std::thread::spawn(move || match (tls, listener.accept().unwrap().0) {
+            (Some(tls), socket) => answer(rustls::StreamOwned::new(tls, socket), &response),
+            (None, socket) => answer(socket, &response),
+        });
+        url
+    }
+
+    /// Returns the role that a config with these remote settings gives, or the error.
+    fn load_role(trusted: &FakeAuthority, contents: &Value) -> Result<Option<Role>, String> {
+        let authority = format!("data:;base64,{}", base64::engine::general_purpose::STANDARD.encode(&trusted.pem));
+        let config = json!({
+            "ignition": {"version": "3.4.0", "security": {"tls": {"certificateAuthorities": [{"source": authority}]}}},
+            "storage": {"files": [{"path": "/etc/kubeboot/kubeboot.toml", "contents": contents}]},
+        });
+        let mut files = SourceFiles::default();
+        files.add_file("user-data", config.to_string().into_bytes().into());
+        let mut sources = files.into_sources();
+        for file in parse_sources(&sources).remote_files {
+            let body = download_file(&SystemRoot::host(), &file).map_err(|error| error.to_string())?;
+            sources.downloads.insert(file.request_id(), body);
+        }
+        let validated = check_sources(&sources).map_err(|report| report.to_line())?;
+        assert_eq!(validated.warnings, []);
+        Ok(validated.settings.role)
+    }
+
+    fn add_digest(url: String) -> Value {
+        json!({"source": url, "verification": {"hash": format!("sha256-{:x}", Sha256::digest(SETTINGS))}})
+    }
+
+    #[test]
+    fn settings_arrive_by_https_or_with_a_digest() {
+        let authority = create_authority();
+        let https = |status: &str, body| serve_once(Some(&authority), status, body);
+        for contents in [
+            json!({"source": https("200 OK", SETTINGS)}),
+            json!({"source": https(&format!("302 Found\r\nLocation: {}", https("200 OK", SETTINGS)), "")}),
+            add_digest(serve_once(None, "200 OK", SETTINGS)),
+        ] {
+            assert_eq!(load_role(&authority, &contents), Ok(Some(Role::Init)), "{contents}");
+        }
+    }
+
+    #[test]
+    fn contents_that_could_be_forged_are_rejected() {
+        let authority = create_authority();
+        let https = |status: &str, body: &str| serve_once(Some(&authority), status, body);
+        let redirect_to = |url: String| https(&format!("302 Found\r\nLocation: {url}"), "");
+        let headers = json!([{"name": "X-Key", "value": "hunter2"}]);
+        for (contents, expected) in [
+            (json!({"source": serve_once(None, "200 OK", SETTINGS)}), "without a digest"),
+            (add_digest(serve_once(None, "200 OK", "role = 'worker'")), "another digest"),
+            (add_digest("data:,name='a'".to_owned()), "another digest"),
+            (json!({"source": "http://127.0.0.1:1", "verification": {"hash": "sha256-"}}), "invalid verification"),
+            (json!({"source": serve_once(Some(&create_authority()), "200 OK", SETTINGS)}), "certificate"),
+            (json!({"source": redirect_to(serve_once(None, "200 OK", SETTINGS))}), "scheme"),
+            (json!({"source": redirect_to(https("200 OK", SETTINGS)), "httpHeaders": headers}), "302"),
+            (json!({"source": https("404 Not Found", SETTINGS)}), "404"),
+            (json!({"source": https("200 OK", &"#".repeat(MAX_SOURCE_BYTES + 1))}), "longer than"),
+        ] {
+            let error = load_role(&authority, &contents).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{expected}: {error}");
+        }
+    }
+}
