@@ -195,10 +195,10 @@ type TestBinaries = BTreeMap<&'static str, PathBuf>;
 /// Compiles the tests of the copy. Returns the binaries, or the files and lines with errors.
 fn compile_tests(copy: &Path) -> Result<Result<TestBinaries, Vec<(String, usize)>>> {
     let mut cargo = Command::new("cargo");
-    cargo.args(["test", "--locked", "--profile", "tools", "--lib", "--no-run", "--message-format", "json"]);
+    cargo.args(["test", "--locked", "--profile", "tools", "--workspace", "--lib", "--no-run", "--message-format", "json"]);
     for package in CRATES {
         // With this option, cargo keeps the output apart from what the checkout compiles into the same folder.
-        cargo.args(["--package", package, "--config", &format!("profile.tools.package.{package}.debug=false")]);
+        cargo.args(["--config", &format!("profile.tools.package.{package}.debug=false")]);
     }
     let output = cargo.current_dir(copy).stderr(Stdio::inherit()).output().context("cargo does not start")?;
     let (mut binaries, mut errors) = (TestBinaries::new(), Vec::new());

@@ -196,7 +196,8 @@ fn run_go_unit_tests() -> Result<TestCounts> {
 /// Runs ignored tests of kubeboot. `selection` selects them on cargo's command line, and `variables` are environment
 /// variables for the tests.
 fn run_ignored_tests(selection: &[&str], variables: &[(&str, &str)]) -> Result<TestCounts> {
-    let mut cargo = cargo_command(&["test", "--locked", "--profile", "tools", "--package", "kubeboot"]);
+    // With `--package`, libraries would get other features than in the unit tests, and be compiled again.
+    let mut cargo = cargo_command(&["test", "--locked", "--profile", "tools", "--workspace"]);
     // The tests run one at a time, because they share ports or measure time. `--show-output` also shows the output of
     // tests that pass, because it may contain a report.
     cargo
@@ -274,18 +275,18 @@ fn simulate_many_seeds() -> Result<TestCounts> {
 
 /// Compiles with optimisation. Without it, the simulation takes an hour, and the measurements do not apply to the
 /// release.
-const OPTIMISED_BUILD: (&str, &str) = ("CARGO_PROFILE_TOOLS_OPT_LEVEL", "3");
+fn run_optimised_simulation(test: &str, variables: &[(&str, &str)]) -> Result<TestCounts> {
+    let [model, protocol, kubeboot] =
+        ["model", "protocol", "kubeboot"].map(|name| format!("--config=profile.tools.package.{name}.opt-level=3"));
+    run_ignored_tests(&[&model, &protocol, &kubeboot, "--test", "mesh_simulation", test], variables)
+}
 
 fn simulate_large_mesh() -> Result<TestCounts> {
-    let variables = [OPTIMISED_BUILD, ("MESH_NODES", "2000"), ("MESH_SEEDS", "1")];
-    run_ignored_tests(&["--test", "mesh_simulation", "many_seeds"], &variables)
+    run_optimised_simulation("many_seeds", &[("MESH_NODES", "2000"), ("MESH_SEEDS", "1")])
 }
 
 fn measure_large_mesh() -> Result<TestCounts> {
-    run_ignored_tests(
-        &["--test", "mesh_simulation", "large_mesh_stays_within_its_limits"],
-        &[OPTIMISED_BUILD, ("MESH_NODES", "5000")],
-    )
+    run_optimised_simulation("large_mesh_stays_within_its_limits", &[("MESH_NODES", "5000")])
 }
 
 fn run_cargo_tests(cargo: &mut Command) -> Result<TestCounts> {
