@@ -1,17 +1,19 @@
 //! `kubeboot init`: bootstraps a cluster on a machine that started without a role, with the same result as if the
 //! machine had started with these parameters.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use model::console_text::{self, ErrorReport};
+use model::console_text::{self, ColorMode, ErrorReport};
 use model::exit::Exit;
 use model::paths;
 use model::settings::SettingError;
 use model::sources::manual;
 use zeroize::Zeroizing;
 
-use crate::host::machine::console::Console;
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::output::{finish_command, print_json};
 use crate::host::machine::sources::{self, ManualSettingsError};
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};
@@ -35,101 +37,113 @@ pub struct Args {
     /// Settings, written as on the kernel command line but without `kubeboot.`
     #[arg(value_name = "KEY=VALUE")]
     settings: Vec<String>,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
 }
 
+/// How far the boot has come when `init` or `join` returns.
+#[derive(Debug, Clone, Copy, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BootProgress {
+    Configured,
+    InProgress,
+}
+
+/// Tells the user what happens.
+pub type PrintNote<'a> = &'a mut dyn FnMut(&str);
+
 pub fn run(args: &Args) -> Exit {
-    let root = SystemRoot::host();
-    let mut console = Console::open(&root);
-    let token = match args.token_file.as_deref().map(sources::read_token_file).transpose() {
-        Ok(token) => token,
-        Err(error) => {
-            let summary = "The token file can't be read".to_owned();
-            return report_bad_input(&mut console, summary, error.to_string(), "give a file that holds one token.");
-        }
-    };
-    bootstrap_cluster(&root, &mut console, token, &args.settings)
+    run_with_notes("init", args.output, |root, note| {
+        let token = args.token_file.as_deref().map(read_token_file).transpose()?;
+        bootstrap_cluster(root, note, token, &args.settings)
+    })
+}
+
+/// Runs `init` or `join`. Notes go to standard error, so that standard output has only the result.
+pub fn run_with_notes(
+    command: &str,
+    output: OutputFormat,
+    run: impl FnOnce(&SystemRoot, PrintNote) -> Result<BootProgress, CommandError>,
+) -> Exit {
+    let result =
+        run(&SystemRoot::host(), &mut |text| eprintln!("{}", console_text::format_note(text, ColorMode::Plain)));
+    let printed = result.and_then(|progress| match output {
+        OutputFormat::Json => print_json(&serde_json::json!({"boot": progress})),
+        OutputFormat::Text => Ok(()),
+    });
+    finish_command(command, output, printed.map(|()| Exit::Success))
+}
+
+pub fn read_token_file(path: &Path) -> Result<Zeroizing<String>, CommandError> {
+    sources::read_token_file(path)
+        .map_err(|error| build_input_error("The token file can't be read", error, "give a file that holds one token."))
 }
 
 /// Saves `role=init`, the token and the settings, and starts the unit that applies them.
 pub fn bootstrap_cluster(
     root: &SystemRoot,
-    console: &mut Console,
+    note: PrintNote,
     token: Option<Zeroizing<String>>,
     settings: &[String],
-) -> Exit {
-    match save_typed_settings(root, console, &["role=init".to_owned()], token, settings) {
-        Ok(()) => {
-            let text = "Bootstrapping a cluster. Progress appears here and in: kubeboot status";
-            console.print(|colors| console_text::format_note(text, colors));
-            start_boot_unit(console, BOOTSTRAP_TIMEOUT)
-        }
-        Err(exit) => exit,
-    }
+) -> Result<BootProgress, CommandError> {
+    save_typed_settings(root, &["role=init".to_owned()], token, settings)?;
+    note("Bootstrapping a cluster. Progress appears here and in: kubeboot status");
+    start_boot_unit(note, BOOTSTRAP_TIMEOUT)
 }
 
 /// Saves the typed settings for this boot, as if the machine had started with them. `implied` holds the settings that
 /// follow from the command itself.
-///
-/// # Errors
-/// The command's exit code. The reason is already on the console.
 pub fn save_typed_settings(
     root: &SystemRoot,
-    console: &mut Console,
     implied: &[String],
     token: Option<Zeroizing<String>>,
     settings: &[String],
-) -> Result<(), Exit> {
+) -> Result<(), CommandError> {
     if let Some(setting) =
         settings.iter().find(|setting| setting.starts_with("token=") || setting.starts_with("kubeboot.token="))
     {
         let name = setting.split('=').next().unwrap_or_default();
         let reason = format!("{name} is an argument, which every process can see");
-        let summary = "The token was not accepted".to_owned();
-        return Err(report_bad_input(console, summary, reason, "put it into a file, and use --token-file."));
+        let summary = "The token was not accepted";
+        return Err(build_input_error(summary, reason, "put it into a file, and use --token-file."));
     }
     if settings.iter().any(|setting| setting.trim_start_matches("kubeboot.").starts_with("role=")) {
         let reason = "init bootstraps a cluster, and join takes the role from the token".to_owned();
-        return Err(report_bad_input(console, "The role was not accepted".to_owned(), reason, "leave role out."));
+        return Err(build_input_error("The role was not accepted", reason, "leave role out."));
     }
     let token = token.map(|token| Zeroizing::new(format!("token={}", token.as_str())));
     let implied = implied.iter().map(String::as_str);
     let all_settings =
         implied.chain(token.as_ref().map(|setting| setting.as_str())).chain(settings.iter().map(String::as_str));
-    let document = manual::render_toml(all_settings).map_err(|problems| report_invalid_settings(console, &problems))?;
-    let exit = match sources::store_manual_settings(root, &document) {
+    let document = manual::render_toml(all_settings).map_err(|problems| build_settings_error(&problems))?;
+    let error = match sources::store_manual_settings(root, &document) {
         Ok(()) => {
             // The user who typed this must see what is wrong, even if an earlier attempt reported the same error.
             let _ = files::remove_file(&root.path(paths::LAST_ERROR));
             return Ok(());
         }
-        Err(ManualSettingsError::InvalidSettings(problems)) => report_invalid_settings(console, &problems),
+        Err(ManualSettingsError::InvalidSettings(problems)) => build_settings_error(&problems),
         Err(ManualSettingsError::AlreadySetUp) => {
             let reason = "its settings have been pinned since it became a node".to_owned();
-            report_bad_input(
-                console,
-                "This machine is already set up".to_owned(),
-                reason,
-                "to start over: kubeboot reset.",
-            )
+            build_input_error("This machine is already set up", reason, "to start over: kubeboot reset.")
         }
         Err(ManualSettingsError::Write(error)) => {
             let reason = format!("{}: {error}", paths::MANUAL_SETTINGS);
-            report_bad_input(console, "The settings can't be saved".to_owned(), reason, "run it as root.")
+            build_input_error("The settings can't be saved", reason, "run it as root.")
         }
     };
-    Err(exit)
+    Err(error)
 }
 
 /// Starts the unit that applies the typed settings, and waits for it at most for `limit`. After that the unit
 /// continues in the background.
-pub fn start_boot_unit(console: &mut Console, limit: Duration) -> Exit {
+pub fn start_boot_unit(note: PrintNote, limit: Duration) -> Result<BootProgress, CommandError> {
     match systemd::restart_unit(BOOT_UNIT, limit) {
-        Ok(()) => Exit::Success,
+        Ok(()) => Ok(BootProgress::Configured),
         Err(_) if systemd::is_unit_starting(BOOT_UNIT) => {
-            console.print(|colors| {
-                console_text::format_note("The boot continues in the background. See: kubeboot status", colors)
-            });
-            Exit::Success
+            note("The boot continues in the background. See: kubeboot status");
+            Ok(BootProgress::InProgress)
         }
         Err(error) => {
             let report = ErrorReport {
@@ -138,22 +152,23 @@ pub fn start_boot_unit(console: &mut Console, limit: Duration) -> Exit {
                 state: String::new(),
                 fix: vec![format!("see why: systemctl status {BOOT_UNIT}")],
             };
-            console.print_error(|colors| report.render(colors));
-            Exit::Failure
+            Err(CommandError { exit: Exit::Failure, report })
         }
     }
 }
 
-fn report_invalid_settings(console: &mut Console, problems: &[SettingError]) -> Exit {
-    let report = console_text::build_settings_error(problems);
-    console.print_error(|colors| report.render(colors));
-    Exit::BadInput
+fn build_settings_error(problems: &[SettingError]) -> CommandError {
+    CommandError { exit: Exit::BadInput, report: console_text::build_settings_error(problems) }
 }
 
-/// Prints why the command did nothing.
-pub fn report_bad_input(console: &mut Console, summary: String, reason: String, fix: &str) -> Exit {
+/// Returns why the command did nothing.
+pub fn build_input_error(summary: &str, reason: impl ToString, fix: &str) -> CommandError {
     let state = "Nothing was changed on this machine.".to_owned();
-    let report = ErrorReport { summary, reasons: vec![reason], state, fix: vec![fix.to_owned()] };
-    console.print_error(|colors| report.render(colors));
-    Exit::BadInput
+    let report = ErrorReport {
+        summary: summary.to_owned(),
+        reasons: vec![reason.to_string()],
+        state,
+        fix: vec![fix.to_owned()],
+    };
+    CommandError { exit: Exit::BadInput, report }
 }

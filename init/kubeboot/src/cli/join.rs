@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::cluster_records::objects::format_role;
-use model::console_text;
 use model::exit::Exit;
 use model::sources::manual::TypedArguments;
 use model::token::{NodeRole, Token};
 use protocol::enrolment::join_handshake::check_token_role;
 use zeroize::Zeroizing;
 
-use crate::boot::describe_wrong_token;
-use crate::cli::init::{report_bad_input, save_typed_settings, start_boot_unit};
+use crate::boot::{CommandError, describe_wrong_token};
+use crate::cli::OutputFormat;
+use crate::cli::init::{
+    BootProgress, PrintNote, build_input_error, read_token_file, run_with_notes, save_typed_settings, start_boot_unit,
+};
 use crate::host::machine::console::Console;
-use crate::host::machine::sources;
 use crate::host::root::SystemRoot;
 
 /// How long the command waits. If the cluster takes longer to answer, the machine keeps asking in the background.
@@ -44,6 +45,9 @@ pub struct Args {
     /// Settings, written as on the kernel command line but without `kubeboot.`
     #[arg(value_name = "KEY=VALUE")]
     settings: Vec<String>,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
 }
 
 /// A secret argument. `Debug` output and error messages never contain it.
@@ -65,42 +69,38 @@ impl std::str::FromStr for SecretArgument {
 }
 
 pub fn run(args: &Args) -> Exit {
-    let root = SystemRoot::host();
-    let mut console = Console::open(&root);
-    // The first argument may be a setting, because the address can also be given as `join=`, or the token.
-    let words = args.address.iter().chain(&args.settings).map(|word| Zeroizing::new(word.clone()));
-    let Some(TypedArguments { address, token, settings }) = TypedArguments::parse(words) else {
-        let (summary, reason) = ("The arguments were not accepted".to_owned(), "there are two addresses or tokens");
-        return report_bad_input(&mut console, summary, reason.to_owned(), "give one address, and settings KEY=VALUE.");
-    };
-    let given = args.token.as_ref().map(|SecretArgument(token)| token.clone()).or(token);
-    match read_token(&mut console, given, args.token_file.as_deref()) {
-        Ok(token) => join_cluster(&root, &mut console, address.as_deref(), token, &settings),
-        Err(exit) => exit,
-    }
+    run_with_notes("join", args.output, |root, note| {
+        // The first argument may be a setting, because the address can also be given as `join=`, or the token.
+        let words = args.address.iter().chain(&args.settings).map(|word| Zeroizing::new(word.clone()));
+        let Some(TypedArguments { address, token, settings }) = TypedArguments::parse(words) else {
+            let (summary, reason) = ("The arguments were not accepted", "there are two addresses or tokens");
+            return Err(build_input_error(summary, reason, "give one address, and settings KEY=VALUE."));
+        };
+        let given = args.token.as_ref().map(|SecretArgument(token)| token.clone()).or(token);
+        let token = read_token(&mut Console::open(root), note, given, args.token_file.as_deref())?;
+        join_cluster(root, note, address.as_deref(), token, &settings)
+    })
 }
 
 /// Returns the token that was given as an argument, or reads it from a file, or asks for it.
 fn read_token(
     console: &mut Console,
+    note: PrintNote,
     given: Option<Zeroizing<String>>,
     file: Option<&Path>,
-) -> Result<Zeroizing<String>, Exit> {
+) -> Result<Zeroizing<String>, CommandError> {
     if let Some(token) = given {
-        let text = "every process can see arguments, including this token. Use --token-file instead";
-        console.print(|colors| console_text::format_note(text, colors));
+        note("every process can see arguments, including this token. Use --token-file instead");
         return Ok(token);
     }
-    let summary = "The token can't be read".to_owned();
     if let Some(file) = file {
-        let fix = "give a file that holds one token.";
-        return sources::read_token_file(file)
-            .map_err(|error| report_bad_input(console, summary, error.to_string(), fix));
+        return read_token_file(file);
     }
+    let summary = "The token can't be read";
     match console.ask_secret("Token (kb1w-… or kb1c-…), which is not shown: ") {
         Ok(Some(line)) if !line.trim().is_empty() => Ok(Zeroizing::new(line.trim().to_owned())),
-        Ok(_) => Err(report_bad_input(console, summary, "none was given".to_owned(), "type it, or use --token-file.")),
-        Err(error) => Err(report_bad_input(console, summary, error.to_string(), "use --token-file.")),
+        Ok(_) => Err(build_input_error(summary, "none was given", "type it, or use --token-file.")),
+        Err(error) => Err(build_input_error(summary, error, "use --token-file.")),
     }
 }
 
@@ -108,11 +108,11 @@ fn read_token(
 /// them.
 pub fn join_cluster(
     root: &SystemRoot,
-    console: &mut Console,
+    note: PrintNote,
     address: Option<&str>,
     token: Zeroizing<String>,
     settings: &[String],
-) -> Exit {
+) -> Result<BootProgress, CommandError> {
     // A readable token of the wrong kind is rejected here. An unreadable token is rejected when the settings are
     // validated.
     let parsed = Token::parse(&token);
@@ -123,20 +123,14 @@ pub fn join_cluster(
     if let Ok(parsed) = parsed
         && let Err(error) = check_token_role(role, parsed)
     {
-        let report = describe_wrong_token(&error, role);
-        console.print_error(|colors| report.render(colors));
-        return Exit::BadInput;
+        return Err(CommandError { exit: Exit::BadInput, report: describe_wrong_token(&error, role) });
     }
     let role_setting = format!("role={}", format_role(role));
     let implied_settings: Vec<String> =
         std::iter::once(role_setting).chain(address.map(|address| format!("join={address}"))).collect();
-    if let Err(exit) = save_typed_settings(root, console, &implied_settings, Some(token), settings) {
-        return exit;
-    }
-    console.print(|colors| {
-        console_text::format_note("Joining a cluster. Progress appears here and in: kubeboot status", colors)
-    });
-    start_boot_unit(console, JOIN_TIMEOUT)
+    save_typed_settings(root, &implied_settings, Some(token), settings)?;
+    note("Joining a cluster. Progress appears here and in: kubeboot status");
+    start_boot_unit(note, JOIN_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -154,19 +148,21 @@ mod tests {
         args: Args,
     }
 
-    /// Returns the token that the command reads, and what it prints on the console.
+    /// Returns the token that the command reads, and what it prints.
     fn run_read_token(arguments: &[&str]) -> (Result<String, Exit>, String) {
         let (_folder, root) = sample::create_test_machine();
         files::write_volatile(&root.path("/dev/console"), b"", 0o600).unwrap();
         let args = Command::try_parse_from([&["join"], arguments].concat()).unwrap().args;
         assert!(!format!("{args:?}").contains(TOKEN));
+        let mut shown = String::new();
         let token = read_token(
             &mut Console::open_device_only(&root),
+            &mut |note| shown += note,
             args.token.map(|SecretArgument(token)| token),
             args.token_file.as_deref(),
         )
         .map(|token| token.as_str().to_owned());
-        (token, String::from_utf8(sample::read_all_files(&root)["/dev/console"].clone()).unwrap())
+        (token.inspect_err(|error| shown += &error.report.to_line()).map_err(|error| error.exit), shown)
     }
 
     #[test]
@@ -185,7 +181,7 @@ mod tests {
         drop(file);
         let (token, shown) = run_read_token(&["--token-file", &path]);
         assert_eq!(token, Err(Exit::BadInput));
-        assert!(shown.contains("The token can't be read") && shown.contains("give a file"), "{shown}");
+        assert!(shown.contains("The token file can't be read") && shown.contains("give a file"), "{shown}");
     }
 
     #[test]

@@ -1,10 +1,14 @@
 //! `kubeboot logs`: shows the journal of this machine or of another node.
 
+use std::io::Write as _;
+
 use model::exit::Exit;
 use protocol::admin::AdminRequest;
+use serde_json::{Value, json};
 
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
+use crate::host::admin::output::{LineSink, SanitizedSink};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -22,13 +26,40 @@ pub struct Args {
     /// How many of the latest lines to show
     #[arg(long, short = 'n', default_value_t = 200)]
     lines: u32,
+    /// Output format. JSON has one object on each line
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
     let request = AdminRequest::Logs { unit: args.unit.clone(), follow: args.follow, lines: args.lines };
-    output::finish_command(
-        "logs",
-        OutputFormat::Text,
-        target.connect(RequestScope::Machine).and_then(|connection| connection.print_text(&request)),
-    )
+    let print_json_line = |line: &str| writeln!(std::io::stdout(), "{}", parse_journal_line(line));
+    let result = target.connect(RequestScope::Machine).and_then(|connection| match args.output {
+        OutputFormat::Text => connection.print_text(&request),
+        OutputFormat::Json => connection.stream(&request, &mut SanitizedSink::new(LineSink::new(print_json_line))),
+    });
+    output::finish_command("logs", args.output, result)
+}
+
+/// Splits a line of `journalctl --output=short-iso`. The node sends text, because it removes secrets line by line.
+fn parse_journal_line(line: &str) -> Value {
+    let entry = line.split_once(": ").filter(|_| line.starts_with(|c: char| c.is_ascii_digit()));
+    let (head, message) = entry.unwrap_or_default();
+    match head.splitn(3, ' ').collect::<Vec<_>>()[..] {
+        [time, host, process] => json!({"time": time, "host": host, "process": process, "message": message}),
+        _ => json!({"message": line.trim_start()}),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::logs::*;
+
+    #[test]
+    fn entry_has_fields_and_a_continuation_only_a_message() {
+        let entry =
+            json!({"time": "2026-12-24T10:00:00+00:00", "host": "w-1", "process": "kubelet[7]", "message": "a: b"});
+        assert_eq!(parse_journal_line("2026-12-24T10:00:00+00:00 w-1 kubelet[7]: a: b"), entry);
+        assert_eq!(parse_journal_line("    and a second: line"), json!({"message": "and a second: line"}));
+    }
 }

@@ -5,6 +5,8 @@ use model::sources::manual::TypedArguments;
 use model::{console_text, paths};
 use zeroize::Zeroizing;
 
+use crate::boot::CommandError;
+use crate::cli::init::{BootProgress, PrintNote};
 use crate::cli::{init, join};
 use crate::host::files;
 use crate::host::machine::console::Console;
@@ -42,7 +44,7 @@ pub fn run(_: &Args) -> Exit {
             PromptCommand::Unknown => console.print(|colors| console_text::render_prompt_help(false, colors)),
             // The errors are already on the console, and the user can correct the command and try again.
             PromptCommand::Init(TypedArguments { token, settings, .. }) => {
-                if init::bootstrap_cluster(&root, &mut console, token, &settings) == Exit::Success {
+                if run_on_console(&mut console, |note| init::bootstrap_cluster(&root, note, token, &settings)) {
                     return Exit::Success;
                 }
             }
@@ -54,13 +56,21 @@ pub fn run(_: &Args) -> Exit {
                         _ => return Exit::NoRole,
                     },
                 };
-                if join::join_cluster(&root, &mut console, address.as_deref(), token, &settings) == Exit::Success {
+                if run_on_console(&mut console, |note| {
+                    join::join_cluster(&root, note, address.as_deref(), token, &settings)
+                }) {
                     return Exit::Success;
                 }
             }
         }
     }
     Exit::NoRole
+}
+
+/// Runs a command, and prints its notes and its error. Returns whether it succeeded.
+fn run_on_console(console: &mut Console, run: impl FnOnce(PrintNote) -> Result<BootProgress, CommandError>) -> bool {
+    let result = run(&mut |text| console.print(|colors| console_text::format_note(text, colors)));
+    result.inspect_err(|error| console.print_error(|colors| error.report.render(colors))).is_ok()
 }
 
 /// A command typed at the prompt.

@@ -11,7 +11,7 @@ use model::slots::StagedFileState;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
-use crate::host::error::{Context, HostError};
+use crate::host::error::HostError;
 use crate::host::files;
 use crate::host::root::SystemRoot;
 
