@@ -196,8 +196,12 @@ fn run_go_unit_tests() -> Result<TestCounts> {
 /// Runs ignored tests of kubeboot. `selection` selects them on cargo's command line, and `variables` are environment
 /// variables for the tests.
 fn run_ignored_tests(selection: &[&str], variables: &[(&str, &str)]) -> Result<TestCounts> {
+    run_ignored_tests_in("tools", selection, variables)
+}
+
+fn run_ignored_tests_in(profile: &str, selection: &[&str], variables: &[(&str, &str)]) -> Result<TestCounts> {
     // With `--package`, libraries would get other features than in the unit tests, and be compiled again.
-    let mut cargo = cargo_command(&["test", "--locked", "--profile", "tools", "--workspace"]);
+    let mut cargo = cargo_command(&["test", "--locked", "--profile", profile, "--workspace"]);
     // The tests run one at a time, because they share ports or measure time. `--show-output` also shows the output of
     // tests that pass, because it may contain a report.
     cargo
@@ -276,9 +280,7 @@ fn simulate_many_seeds() -> Result<TestCounts> {
 /// Compiles with optimisation. Without it, the simulation takes an hour, and the measurements do not apply to the
 /// release.
 fn run_optimised_simulation(test: &str, variables: &[(&str, &str)]) -> Result<TestCounts> {
-    let [model, protocol, kubeboot] =
-        ["model", "protocol", "kubeboot"].map(|name| format!("--config=profile.tools.package.{name}.opt-level=3"));
-    run_ignored_tests(&[&model, &protocol, &kubeboot, "--test", "mesh_simulation", test], variables)
+    run_ignored_tests_in("simulation", &["--test", "mesh_simulation", test], variables)
 }
 
 fn simulate_large_mesh() -> Result<TestCounts> {

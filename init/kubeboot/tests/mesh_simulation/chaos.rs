@@ -33,9 +33,9 @@ impl ReplayHint {
     /// A large mesh needs optimised code. Otherwise it takes an hour.
     fn command(&self) -> String {
         let ReplayHint { test, seed, nodes } = self;
-        let optimised = if *nodes > LARGE_MESH_THRESHOLD { "CARGO_PROFILE_TOOLS_OPT_LEVEL=3 " } else { "" };
+        let profile = if *nodes > LARGE_MESH_THRESHOLD { "simulation" } else { "tools" };
         format!(
-            "{optimised}MESH_SEED={seed} MESH_SEEDS=1 MESH_NODES={nodes} cargo test --profile tools --locked -p kubeboot \
+            "MESH_SEED={seed} MESH_SEEDS=1 MESH_NODES={nodes} cargo test --profile {profile} --locked -p kubeboot \
              --test mesh_simulation {test} -- --ignored --nocapture --exact"
         )
     }
@@ -595,7 +595,5 @@ fn large_mesh_is_replayed_with_optimised_code() {
     let command =
         |nodes| ReplayHint { test: "nodes_agree_after_random_faults_with_many_seeds", seed: 7, nodes }.command();
     assert!(command(30).starts_with("MESH_SEED=7 MESH_SEEDS=1 MESH_NODES=30 cargo test --profile tools "));
-    assert!(
-        command(2000).starts_with("CARGO_PROFILE_TOOLS_OPT_LEVEL=3 MESH_SEED=7 MESH_SEEDS=1 MESH_NODES=2000 cargo ")
-    );
+    assert!(command(2000).contains("MESH_NODES=2000 cargo test --profile simulation "));
 }
