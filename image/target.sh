@@ -1,8 +1,8 @@
-# Sourced by the commands that compile, in the root of their workspace. Cargo goes by times: in a folder that several checkouts
-# compile into, it takes for fresh what another one compiled after this one's files were written.
+# The commands that compile source this file in the root of their workspace. Cargo compares modification times, so in
+# a shared target folder it could mistake another checkout's output for that of this one.
 
-# take_target FOLDER PROFILE...: cargo compiles into this folder, which only this checkout does until the process and
-# its children have ended. What another one compiled of its own crates is forgotten; dependencies stay.
+# take_target FOLDER PROFILE...: reserves the target folder for this checkout until the process and its children have
+# ended. Removes the workspace's crates that another checkout compiled, and keeps the dependencies.
 take_target() {
   export CARGO_TARGET_DIR="$1"
   shift
@@ -19,7 +19,7 @@ take_target() {
       cargo clean --quiet --workspace --profile "$profile"
     done
     printf '%s' "$PWD" >"$CARGO_TARGET_DIR/checkout"
-    # Another checkout may come between: then once more.
+    # Another checkout may take the folder while the lock changes; the loop repeats then.
     flock --shared 9
   done
 }

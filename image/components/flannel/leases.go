@@ -13,8 +13,8 @@ import (
 	"k8s.io/klog/v2"
 )
 
-// claim is what a Node says of its block of pod addresses. Each node writes its own annotations, so a claim is checked
-// before this node sends anything there.
+// claim is a Node's pod CIDR with its flannel annotations. Each node writes its own annotations, so a claim is
+// validated before this node sends any traffic there.
 type claim struct {
 	block     netip.Prefix
 	created   time.Time
@@ -35,12 +35,12 @@ func newLeases(network, own netip.Prefix, node string) *leases {
 	return &leases{network: network, own: own, node: node, accepted: map[string]claim{}, refused: map[string]string{}}
 }
 
-// update takes a Node as it is now, and returns what changes for the backend.
+// update processes the current state of a Node, and returns the events for the backend.
 func (l *leases) update(node *corev1.Node) []lease.Event {
 	if node.Name == l.node || node.Annotations[annotationPrefix+"/kube-subnet-manager"] != "true" {
 		return nil
 	}
-	wanted, err := claimOf(node)
+	wanted, err := readClaim(node)
 	var younger string
 	if err == nil {
 		younger, err = l.check(node.Name, wanted)
@@ -84,7 +84,8 @@ func (l *leases) drop(name string) []lease.Event {
 	return []lease.Event{{Type: lease.EventRemoved, Lease: gone.lease}}
 }
 
-// check says why a claim can't be true. If an accepted one of a younger node contradicts it, that node's name is returned.
+// check returns why a claim is invalid. If it conflicts with the accepted claim of a younger node, it returns that
+// node's name.
 func (l *leases) check(name string, wanted claim) (younger string, err error) {
 	if !l.network.Contains(wanted.block.Addr()) {
 		return "", fmt.Errorf("%s is outside of the pods' network %s", wanted.block, l.network)
@@ -97,8 +98,8 @@ func (l *leases) check(name string, wanted claim) (younger string, err error) {
 		return "", fmt.Errorf("%s is this node's own block", wanted.block)
 	}
 	if wanted.lease.Attrs.BackendType == "vxlan" {
-		if mac := vtepMAC(wanted.lease); mac != macOf(wanted.block).String() {
-			return "", fmt.Errorf("the VTEP MAC of %s is %s, not %q", wanted.block, macOf(wanted.block), mac)
+		if mac := readVTEPMAC(wanted.lease); mac != deriveVTEPMAC(wanted.block).String() {
+			return "", fmt.Errorf("the VTEP MAC of %s is %s, not %q", wanted.block, deriveVTEPMAC(wanted.block), mac)
 		}
 	}
 	for other, theirs := range l.accepted {
@@ -114,8 +115,8 @@ func (l *leases) check(name string, wanted claim) (younger string, err error) {
 	return younger, nil
 }
 
-// claimOf reads a Node's block and annotations.
-func claimOf(node *corev1.Node) (claim, error) {
+// readClaim reads a Node's block and annotations.
+func readClaim(node *corev1.Node) (claim, error) {
 	block, err := netip.ParsePrefix(node.Spec.PodCIDR)
 	if err != nil || block != block.Masked() {
 		return claim{}, fmt.Errorf("spec.podCIDR is %q", node.Spec.PodCIDR)
@@ -149,8 +150,8 @@ func claimOf(node *corev1.Node) (claim, error) {
 	return found, nil
 }
 
-// vtepMAC is the MAC address that the lease names for the node's end of the VXLAN; empty if it names none.
-func vtepMAC(of lease.Lease) string {
+// readVTEPMAC returns the MAC address that the lease names for the node's end of the VXLAN; empty if it names none.
+func readVTEPMAC(of lease.Lease) string {
 	data := of.Attrs.BackendData
 	if of.EnableIPv6 {
 		data = of.Attrs.BackendV6Data
@@ -162,10 +163,10 @@ func vtepMAC(of lease.Lease) string {
 	return named.VtepMAC
 }
 
-// macOf is the MAC address of a node's end of the VXLAN. It follows from the node's block, so that no node can take
+// deriveVTEPMAC returns the MAC address of a node's end of the VXLAN. It follows from the node's block, so that no node can take
 // another's. It is locally administered; four bytes tell the blocks of a cluster apart. The API server's policy
 // `kubeboot-node-networks` computes the same.
-func macOf(block netip.Prefix) net.HardwareAddr {
+func deriveVTEPMAC(block netip.Prefix) net.HardwareAddr {
 	address := block.Addr().AsSlice()
 	if block.Addr().Is6() {
 		address = address[4:8]

@@ -32,17 +32,17 @@ func node(name, block, backend, data, address string, created int) *corev1.Node 
 }
 
 func vxlan(name, block, address string, created int) *corev1.Node {
-	mac := macOf(netip.MustParsePrefix(block))
+	mac := deriveVTEPMAC(netip.MustParsePrefix(block))
 	return node(name, block, "vxlan", fmt.Sprintf(`{"VNI":1,"VtepMAC":%q}`, mac), address, created)
 }
 
-// What this node, which has the block 10.244.0.0/24, knows.
-func known() *leases {
+// newTestLeases returns the leases of a node with the pod CIDR 10.244.0.0/24.
+func newTestLeases() *leases {
 	return newLeases(netip.MustParsePrefix("10.244.0.0/16"), netip.MustParsePrefix("10.244.0.0/24"), "self")
 }
 
-// The events in short.
-func short(events []lease.Event) string {
+// summarizeEvents formats events for comparison.
+func summarizeEvents(events []lease.Event) string {
 	var all []string
 	for _, event := range events {
 		sign := map[lease.EventType]string{lease.EventAdded: "+", lease.EventRemoved: "-"}[event.Type]
@@ -53,12 +53,12 @@ func short(events []lease.Event) string {
 
 func expect(t *testing.T, what string, events []lease.Event, want string) {
 	t.Helper()
-	if got := short(events); got != want {
+	if got := summarizeEvents(events); got != want {
 		t.Errorf("%s: got %q, want %q", what, got, want)
 	}
 }
 
-func TestLeasesThatCanNotBeTrueAreIgnored(t *testing.T) {
+func TestInvalidLeasesAreIgnored(t *testing.T) {
 	for what, evil := range map[string]*corev1.Node{
 		"a control plane's address": vxlan("evil", "192.0.2.10/32", "192.0.2.66", 9),
 		"half of all addresses":     vxlan("evil", "0.0.0.0/1", "192.0.2.66", 9),
@@ -71,19 +71,19 @@ func TestLeasesThatCanNotBeTrueAreIgnored(t *testing.T) {
 		"no block":                  node("evil", "", "vxlan", `{}`, "192.0.2.66", 9),
 		"an address of IPv6":        vxlan("evil", "fd00::/64", "2001:db8::66", 9),
 	} {
-		leases := known()
+		leases := newTestLeases()
 		expect(t, "a good one", leases.update(vxlan("good", "10.244.1.0/24", "192.0.2.11", 1)), "+10.244.1.0/24 via 192.0.2.11")
 		expect(t, what, leases.update(evil), "")
 		if leases.refused["evil"] == "" {
 			t.Errorf("%s: nothing is said", what)
 		}
-		// Whoever was never believed takes nobody's route away by leaving.
+		// Deleting a node whose claim was rejected removes no route.
 		expect(t, what+", removed", leases.remove("evil"), "")
 	}
 }
 
-func TestTheOlderNodeKeepsTheBlockInWhateverOrderTheyCome(t *testing.T) {
-	leases := known()
+func TestOlderNodeKeepsItsCIDRInAnyOrder(t *testing.T) {
+	leases := newTestLeases()
 	expect(t, "the younger", leases.update(vxlan("evil", "10.244.1.0/24", "192.0.2.66", 9)), "+10.244.1.0/24 via 192.0.2.66")
 	expect(t, "the older", leases.update(vxlan("good", "10.244.1.0/24", "192.0.2.11", 1)),
 		"-10.244.1.0/24 via 192.0.2.66, +10.244.1.0/24 via 192.0.2.11")
@@ -93,7 +93,7 @@ func TestTheOlderNodeKeepsTheBlockInWhateverOrderTheyCome(t *testing.T) {
 }
 
 func TestANodeMovesAndLeaves(t *testing.T) {
-	leases := known()
+	leases := newTestLeases()
 	expect(t, "itself", leases.update(vxlan("self", "10.244.0.0/24", "192.0.2.10", 0)), "")
 	expect(t, "new", leases.update(vxlan("good", "10.244.1.0/24", "192.0.2.11", 1)), "+10.244.1.0/24 via 192.0.2.11")
 	expect(t, "unchanged", leases.update(vxlan("good", "10.244.1.0/24", "192.0.2.11", 1)), "")
@@ -105,7 +105,7 @@ func TestANodeMovesAndLeaves(t *testing.T) {
 }
 
 func TestAnotherNodesWireGuardKeyIsNotTaken(t *testing.T) {
-	leases := known()
+	leases := newTestLeases()
 	peer := func(name, block, key string, created int) *corev1.Node {
 		return node(name, block, "wireguard", fmt.Sprintf(`{"PublicKey":%q,"Port":51820}`, key), "192.0.2.11", created)
 	}
@@ -122,7 +122,7 @@ func TestLeasesOfIPv6(t *testing.T) {
 		t.Errorf("got %+v", events)
 	}
 	expect(t, "outside", leases.update(vxlan("evil", "2001:db8::/64", "2001:db8::66", 1)), "")
-	if a, b := macOf(netip.MustParsePrefix("fd00:1:2:301::/64")), macOf(netip.MustParsePrefix("fd00:1:2:302::/64")); a.String() == b.String() {
+	if a, b := deriveVTEPMAC(netip.MustParsePrefix("fd00:1:2:301::/64")), deriveVTEPMAC(netip.MustParsePrefix("fd00:1:2:302::/64")); a.String() == b.String() {
 		t.Errorf("two nodes have the MAC address %s", a)
 	}
 }

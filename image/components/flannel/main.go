@@ -1,7 +1,7 @@
 // Command flanneld is flannel's agent for a kubeboot node, on flannel's own packages: Kubernetes' Node objects carry
 // the subnets, a backend (vxlan, host-gw or wireguard) carries the packets, nftables masquerades. It is a service of
 // the host, started before there is an API server, so it waits for the node's pod network first, and tells systemd
-// READY=1 once the routes stand.
+// READY=1 once the routes are set.
 package main
 
 import (
@@ -67,7 +67,7 @@ func main() {
 	}
 }
 
-// run brings the node's network up and keeps it so until ctx ends.
+// run sets up the node's network, and maintains it until ctx ends.
 func run(ctx context.Context, o options) error {
 	if o.kubeconfig == "" || o.nodeName == "" {
 		return errors.New("--kubeconfig and --node-name are needed")
@@ -92,11 +92,11 @@ func run(ctx context.Context, o options) error {
 	if err != nil {
 		return fmt.Errorf("network configuration %s: %w", o.netConf, err)
 	}
-	external, err := externalInterface(ctx, manager, config, o.nodeIP)
+	external, err := findExternalInterface(ctx, manager, config, o.nodeIP)
 	if err != nil {
 		return err
 	}
-	status(fmt.Sprintf("Registering %s network on %s", config.BackendType, external.IfaceName))
+	notifyStatus(fmt.Sprintf("Registering %s network on %s", config.BackendType, external.IfaceName))
 	be, err := backend.NewManager(ctx, manager, external).GetBackend(config.BackendType)
 	if err != nil {
 		return fmt.Errorf("backend %q: %w", config.BackendType, err)
@@ -106,7 +106,7 @@ func run(ctx context.Context, o options) error {
 	if err != nil {
 		return fmt.Errorf("register %s network: %w", config.BackendType, err)
 	}
-	if err := trafficRules(ctx, config, network, o.subnetFile); err != nil {
+	if err := applyTrafficRules(ctx, config, network, o.subnetFile); err != nil {
 		return err
 	}
 	if err := os.MkdirAll(filepath.Dir(o.subnetFile), 0o755); err != nil {
@@ -117,7 +117,7 @@ func run(ctx context.Context, o options) error {
 		return fmt.Errorf("write subnet file %s: %w", o.subnetFile, err)
 	}
 	group.Go(func() { network.Run(ctx) })
-	if _, err := daemon.SdNotify(false, "READY=1\nSTATUS="+summary(config, network)); err != nil {
+	if _, err := daemon.SdNotify(false, "READY=1\nSTATUS="+describeNetwork(config, network)); err != nil {
 		klog.Warningf("systemd was not told that the network stands: %v", err)
 	}
 	if err := completeLease(ctx, manager, network, &group); err != nil {
@@ -127,9 +127,9 @@ func run(ctx context.Context, o options) error {
 	return nil
 }
 
-// externalInterface finds the interface that packets to other nodes leave by. An address in the node's
+// findExternalInterface finds the interface that packets to other nodes leave by. An address in the node's
 // public-ip-overwrite annotation wins, as upstream.
-func externalInterface(ctx context.Context, manager subnet.Manager, config *subnet.Config, nodeIP string) (*backend.ExternalInterface, error) {
+func findExternalInterface(ctx context.Context, manager subnet.Manager, config *subnet.Config, nodeIP string) (*backend.ExternalInterface, error) {
 	stack, err := ipmatch.GetIPFamily(config.EnableIPv4, config.EnableIPv6)
 	if err != nil {
 		return nil, fmt.Errorf("IP families: %w", err)
@@ -153,8 +153,8 @@ func externalInterface(ctx context.Context, manager subnet.Manager, config *subn
 	return external, nil
 }
 
-// trafficRules lets pods' packets through, and masquerades those that leave the cluster.
-func trafficRules(ctx context.Context, config *subnet.Config, network backend.Network, subnetFile string) error {
+// applyTrafficRules lets pods' packets through, and masquerades those that leave the cluster.
+func applyTrafficRules(ctx context.Context, config *subnet.Config, network backend.Network, subnetFile string) error {
 	rules := &nftables.NFTablesManager{}
 	if err := rules.Init(ctx); err != nil {
 		return fmt.Errorf("nftables: %w", err)

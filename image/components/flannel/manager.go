@@ -18,10 +18,12 @@ import (
 	"k8s.io/client-go/tools/cache"
 )
 
-// resyncPeriod is how often every Node is looked at again: a lease that contradicted another gets in after that one went.
+// resyncPeriod is how often every Node is checked again, so that a conflicting lease is accepted once the other one
+// is gone.
 const resyncPeriod = 5 * time.Minute
 
-// manager writes this node's lease by flannel's own manager, and reads the others' itself: flannel's would believe them.
+// manager writes this node's lease through flannel's manager. It reads the other leases itself, because flannel does
+// not validate them.
 type manager struct {
 	subnet.Manager
 	config *subnet.Config
@@ -72,14 +74,14 @@ func (m *manager) GetNetworkConfig(context.Context) (*subnet.Config, error) {
 
 // GetStoredMacAddresses returns the MAC addresses that the backend gives its devices, for IPv4 and IPv6.
 func (m *manager) GetStoredMacAddresses(context.Context) (string, string) {
-	mac := macOf(m.block).String()
+	mac := deriveVTEPMAC(m.block).String()
 	return mac, mac
 }
 
-// WatchLeases reports the other nodes' leases that can be true, until ctx ends.
+// WatchLeases reports the valid leases of the other nodes until ctx ends.
 func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWatchResult) error {
 	defer close(receiver)
-	network, err := podNetwork(m.config)
+	network, err := readClusterCIDR(m.config)
 	if err != nil {
 		return err
 	}
@@ -97,12 +99,12 @@ func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWa
 		ListerWatcher: cache.NewListWatchFromClient(m.client.CoreV1().RESTClient(), "nodes", "", fields.Everything()),
 		ObjectType:    &corev1.Node{},
 		ResyncPeriod:  resyncPeriod,
-		Transform:     slim,
+		Transform:     trimNode,
 		Handler: cache.ResourceEventHandlerFuncs{
 			AddFunc:    func(node any) { report(known.update(node.(*corev1.Node))) },
 			UpdateFunc: func(_, node any) { report(known.update(node.(*corev1.Node))) },
 			DeleteFunc: func(node any) {
-				// Also of a node whose deletion was missed, which comes as a tombstone.
+				// This also works for the tombstone of a node whose deletion was missed.
 				if name, err := cache.DeletionHandlingMetaNamespaceKeyFunc(node); err == nil {
 					report(known.remove(name))
 				}
@@ -113,16 +115,16 @@ func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWa
 	return ctx.Err()
 }
 
-// podNetwork is the block that all pods' addresses are of.
-func podNetwork(config *subnet.Config) (netip.Prefix, error) {
+// readClusterCIDR returns the range of all pod addresses.
+func readClusterCIDR(config *subnet.Config) (netip.Prefix, error) {
 	if config.EnableIPv4 {
 		return netip.ParsePrefix(config.Network.String())
 	}
 	return netip.ParsePrefix(config.IPv6Network.String())
 }
 
-// slim keeps of a Node what a lease needs: images and conditions of thousands of nodes take memory.
-func slim(object any) (any, error) {
+// trimNode keeps only the fields that a lease needs, because images and conditions of thousands of nodes take memory.
+func trimNode(object any) (any, error) {
 	node, ok := object.(*corev1.Node)
 	if !ok {
 		return object, nil

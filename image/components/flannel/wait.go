@@ -18,8 +18,8 @@ import (
 	"k8s.io/klog/v2"
 )
 
-// At a first boot flanneld starts a minute before the API server answers; on a lost control plane it may wait for
-// days. So it asks often at first, never more seldom than every two seconds, and for as long as systemd lets it run.
+// At a first boot, flanneld starts a minute before the API server answers; without a control plane it may wait for
+// days. So it retries without a limit, with a backoff of up to two seconds.
 const (
 	firstPause   = 250 * time.Millisecond
 	longestPause = 2 * time.Second
@@ -43,13 +43,13 @@ func newClient(kubeconfig string) (kubernetes.Interface, error) {
 func waitForPodNetwork(ctx context.Context, client kubernetes.Interface, node string) (netip.Prefix, error) {
 	pause, said := firstPause, ""
 	for {
-		block, waiting := blockOf(ctx, client, node)
+		block, waiting := fetchPodCIDR(ctx, client, node)
 		if waiting == "" {
 			return netip.ParsePrefix(block)
 		}
 		if waiting != said {
 			said = waiting
-			status("Waiting: " + waiting)
+			notifyStatus("Waiting: " + waiting)
 			klog.Info(waiting)
 		}
 		select {
@@ -61,15 +61,15 @@ func waitForPodNetwork(ctx context.Context, client kubernetes.Interface, node st
 	}
 }
 
-// blockOf returns the node's block of pod addresses, or says what that waits for.
-func blockOf(ctx context.Context, client kubernetes.Interface, node string) (block, waiting string) {
+// fetchPodCIDR returns the node's pod CIDR, or the reason to wait.
+func fetchPodCIDR(ctx context.Context, client kubernetes.Interface, node string) (block, waiting string) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	found, err := client.CoreV1().Nodes().Get(ctx, node, metav1.GetOptions{})
-	if waiting := missing(found, err, node); waiting != "" {
+	if waiting := explainWait(found, err, node); waiting != "" {
 		return "", waiting
 	}
-	// Every node may read itself; of the others flannel's code reads all, and a new cluster's agent permits that first.
+	// Every node may read its own Node. flannel lists all Nodes, which the agent of a new cluster has to permit first.
 	_, err = client.CoreV1().Nodes().List(ctx, metav1.ListOptions{Limit: 1})
 	if err != nil {
 		return "", fmt.Sprintf("the API server does not list the nodes: %v", err)
@@ -77,8 +77,8 @@ func blockOf(ctx context.Context, client kubernetes.Interface, node string) (blo
 	return found.Spec.PodCIDR, ""
 }
 
-// missing is blockOf's rule.
-func missing(found *corev1.Node, err error, node string) string {
+// explainWait returns why flannel can't use the Node yet.
+func explainWait(found *corev1.Node, err error, node string) string {
 	switch {
 	case apierrors.IsNotFound(err):
 		return fmt.Sprintf("node %q is not registered yet", node)
@@ -89,7 +89,7 @@ func missing(found *corev1.Node, err error, node string) string {
 	case err != nil:
 		return "no API server answers yet"
 	case len(found.Annotations) == 0:
-		// A kubelet's node always has some; flannel's code adds its own to them and panics where there are none.
+		// flannel panics on a Node without annotations. The kubelet always sets some.
 		return fmt.Sprintf("node %q was not annotated by its kubelet yet", node)
 	case found.Spec.PodCIDR == "":
 		return fmt.Sprintf("node %q has no pod network assigned yet (spec.podCIDR)", node)
@@ -97,14 +97,14 @@ func missing(found *corev1.Node, err error, node string) string {
 	return ""
 }
 
-// status is what `systemctl status` shows.
-func status(text string) {
+// notifyStatus sets the line that `systemctl status` shows.
+func notifyStatus(text string) {
 	if _, err := daemon.SdNotify(false, "STATUS="+text); err != nil {
 		klog.V(2).Infof("systemd status: %v", err)
 	}
 }
 
-// summary says in one line what stands.
-func summary(config *subnet.Config, network backend.Network) string {
+// describeNetwork describes the running network on one line.
+func describeNetwork(config *subnet.Config, network backend.Network) string {
 	return fmt.Sprintf("Pod network %s by %s, MTU %d", network.Lease().Subnet, config.BackendType, network.MTU())
 }

@@ -12,7 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/schema"
 )
 
-func TestMissingSaysWhatThePodNetworkWaitsFor(t *testing.T) {
+func TestWaitForThePodCIDRIsExplained(t *testing.T) {
 	nodes := schema.GroupResource{Resource: "nodes"}
 	annotated := metav1.ObjectMeta{Annotations: map[string]string{"a": "b"}}
 	for name, test := range map[string]struct {
@@ -28,7 +28,7 @@ func TestMissingSaysWhatThePodNetworkWaitsFor(t *testing.T) {
 		"no pod network":  {found: corev1.Node{ObjectMeta: annotated}, want: `node "n" has no pod network assigned yet`},
 		"everything here": {found: corev1.Node{ObjectMeta: annotated, Spec: corev1.NodeSpec{PodCIDR: "10.244.0.0/24"}}},
 	} {
-		got := missing(&test.found, test.err, "n")
+		got := explainWait(&test.found, test.err, "n")
 		if (test.want == "") != (got == "") || !strings.HasPrefix(got, test.want) {
 			t.Errorf("%s: got %q, want %q", name, got, test.want)
 		}
