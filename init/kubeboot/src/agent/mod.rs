@@ -248,7 +248,7 @@ impl<'a> Agent<'a> {
         let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
         if let Some(next_expiry) = enrolment.store.delete_expired_tokens(clock::unix_seconds())? {
             let remaining = Duration::from_secs(next_expiry.saturating_sub(clock::unix_seconds()));
-            self.schedule.run_by(AgentTask::ExpiredTokens, clock::monotonic().saturating_add(remaining));
+            self.schedule.schedule_earlier(AgentTask::ExpiredTokens, clock::monotonic().saturating_add(remaining));
         }
         Ok(true)
     }

@@ -99,8 +99,8 @@ impl Schedule {
         self.0.iter_mut().filter(|entry| entry.task == task).for_each(|entry| entry.next_run = time);
     }
 
-    /// Moves a task forward to `time`, as far as [`MIN_TRIGGER_INTERVAL`] allows.
-    pub fn run_by(&mut self, task: AgentTask, time: Duration) {
+    /// Reschedules a task to `time` if that is earlier, as far as [`MIN_TRIGGER_INTERVAL`] allows.
+    pub fn schedule_earlier(&mut self, task: AgentTask, time: Duration) {
         if let Some(entry) = self.0.iter_mut().find(|entry| entry.task == task) {
             entry.next_run = entry.next_run.min(time.max(entry.last_run + MIN_TRIGGER_INTERVAL));
         }
@@ -108,7 +108,7 @@ impl Schedule {
 
     /// Lets the tasks run as soon as possible.
     pub fn trigger(&mut self, tasks: &[AgentTask]) {
-        tasks.iter().for_each(|task| self.run_by(*task, Duration::ZERO));
+        tasks.iter().for_each(|task| self.schedule_earlier(*task, Duration::ZERO));
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
     fn distant_deadline_does_not_delay_the_resync() {
         let mut schedule = Schedule::new(true);
         schedule.take_due_tasks(START);
-        schedule.run_by(AgentTask::ExpiredTokens, Duration::MAX);
+        schedule.schedule_earlier(AgentTask::ExpiredTokens, Duration::MAX);
         assert!(schedule.take_due_tasks(START + RESYNC_INTERVAL).contains(&AgentTask::ExpiredTokens));
     }
 }

@@ -69,7 +69,7 @@ impl Agent<'_> {
                     info!("etcd's members have changed since this machine became one: etcd starts with the new list");
                     self.this_node.etcd_membership = Some(changed.clone());
                     membership = changed;
-                    renewal::render_api_server_pods(self.root, &self.this_node)?;
+                    renewal::write_boot_manifests(self.root, &self.this_node)?;
                     continue;
                 }
                 etcd::PromotionOutcome::Removed => {
@@ -88,7 +88,7 @@ impl Agent<'_> {
         info!("this machine's etcd member has a vote now: the API server starts");
         self.api_silent_since = None;
         self.this_node.etcd_membership = Some(membership.promoted());
-        renewal::render_api_server_pods(self.root, &self.this_node).map(drop)
+        renewal::write_boot_manifests(self.root, &self.this_node).map(drop)
     }
 
     /// Updates the etcd members after none of the known ones has answered. The mesh may know them, or the control
@@ -182,12 +182,12 @@ impl Agent<'_> {
         if !self.this_node.is_control_plane() {
             return Ok(());
         }
-        if !renewal::has_agent_pod_manifests(self.root, &self.this_node)
+        if !renewal::has_deferred_pod_manifests(self.root, &self.this_node)
             && let Err(error) = reconcile::delete_own_leader_leases(&self.api(), &self.this_node.node.name)
         {
             warn!("{error}. The leases of this machine's last boot expire by themselves");
         }
-        renewal::render_static_pods(self.root, &self.this_node).map(drop)
+        renewal::write_static_pod_manifests(self.root, &self.this_node).map(drop)
     }
 
     /// Waits a limited time until the node is Ready, because other services would take processor time that the
@@ -219,7 +219,7 @@ impl Agent<'_> {
 /// otherwise stay until the next boot. For a member without a vote there is no API server among these pods.
 fn resume_etcd_learner(root: &SystemRoot, this_node: &ThisNode) -> Result<Option<Membership>, HostError> {
     let Some(membership) = &this_node.etcd_membership else { return Ok(None) };
-    for path in renewal::render_api_server_pods(root, this_node)? {
+    for path in renewal::write_boot_manifests(root, this_node)? {
         info!("{path} is rendered again: the previous agent ended before it rendered the file");
     }
     Ok((!membership.voter).then(|| membership.clone()))
@@ -257,7 +257,7 @@ mod tests {
         let root = SystemRoot::at(folder.path());
         real::create_founder(&root);
         let this_node = load_restarted_node(&root, &build_learner_membership("zero"));
-        renewal::render_api_server_pods(&root, &this_node).unwrap();
+        renewal::write_boot_manifests(&root, &this_node).unwrap();
         (folder, root)
     }
 
@@ -275,7 +275,7 @@ mod tests {
         let etcd = read_text(&root, ETCD_MANIFEST);
         assert!(etcd.contains("six=https://192.0.2.9:2380") && !etcd.contains("zero="), "{etcd}");
         assert!(!files::exists(&root.path(API_SERVER_MANIFEST)), "a learner has no API server");
-        assert_eq!(renewal::render_api_server_pods(&root, &this_node), Ok(Vec::new()), "all files are up to date");
+        assert_eq!(renewal::write_boot_manifests(&root, &this_node), Ok(Vec::new()), "all files are up to date");
     }
 
     #[test]

@@ -18,8 +18,8 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 pub fn start_service_log() {
     let levels = std::env::var(LOG_LEVEL_VARIABLE).unwrap_or_default();
     // systemd.exec(5): systemd sets this variable if the output goes to the journal.
-    let has_priority = std::env::var_os("JOURNAL_STREAM").is_some();
-    start_log(parse_levels(&levels), has_priority);
+    let adds_syslog_prefix = std::env::var_os("JOURNAL_STREAM").is_some();
+    start_log(parse_levels(&levels), adds_syslog_prefix);
 }
 
 /// Starts the log of a command, whose standard output is for its result: only warnings and errors are logged.
@@ -27,9 +27,9 @@ pub fn start_command_log() {
     start_log(Targets::new().with_default(LevelFilter::WARN), false);
 }
 
-fn start_log(levels: Targets, has_priority: bool) {
+fn start_log(levels: Targets, adds_syslog_prefix: bool) {
     let write_line = move |level: Level, text: &str| {
-        let line = format_line(level, text, has_priority);
+        let line = format_line(level, text, adds_syslog_prefix);
         // A service must not end because nobody reads its log. A line is a single write, so that lines never mix.
         let _ = match level {
             Level::ERROR | Level::WARN => std::io::stderr().write_all(line.as_bytes()),
@@ -62,8 +62,8 @@ fn find_module_path(module: &str) -> String {
     }
 }
 
-/// Formats a line. `has_priority` adds the priority of sd-daemon(3), which the journal removes.
-fn format_line(level: Level, text: &str, has_priority: bool) -> String {
+/// Formats a line. `adds_syslog_prefix` adds the priority of sd-daemon(3), which the journal removes.
+fn format_line(level: Level, text: &str, adds_syslog_prefix: bool) -> String {
     let (priority, program) = match level {
         Level::ERROR => ("<3>", "kubeboot: "),
         Level::WARN => ("<4>", "kubeboot: "),
@@ -71,7 +71,7 @@ fn format_line(level: Level, text: &str, has_priority: bool) -> String {
         _ => ("<7>", ""),
     };
     // Texts of other machines must not forge further lines.
-    format!("{}{program}{}\n", if has_priority { priority } else { "" }, replace_control_characters(text))
+    format!("{}{program}{}\n", if adds_syslog_prefix { priority } else { "" }, replace_control_characters(text))
 }
 
 /// Passes the text of each event to a function, with its fields as `name=value`.
@@ -114,7 +114,7 @@ mod tests {
     use crate::host::log::*;
 
     #[test]
-    fn line_has_priority_and_stays_one_line() {
+    fn line_adds_syslog_prefix_and_stays_one_line() {
         assert_eq!(format_line(Level::ERROR, "no disk", true), "<3>kubeboot: no disk\n");
         assert_eq!(format_line(Level::INFO, "a\n<0>b\x1b[0m", true), "<6>a <0>b [0m\n");
         assert_eq!(format_line(Level::WARN, "no disk", false), "kubeboot: no disk\n");

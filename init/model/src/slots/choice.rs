@@ -1,11 +1,11 @@
-//! Decides which release to boot, which ones to try after it, and why.
+//! Decides which release to boot, which ones to try after it, and why. Rollback of a failed trial starts here.
 
 use crate::slots::{MAX_TRIES, ReleaseLocation, Slot, SlotState, Slots};
 
 /// Releases in the order to try them, each with its reason. The last one is always the factory release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootChoice {
-    /// What to record in the slot table: a try, before the trial's release is mounted, or that a trial has no try left.
+    /// The change to the slot table: it counts a boot attempt of the trial, or ends a trial without attempts left.
     pub trial_update: Option<(Slot, TrialUpdate)>,
     /// The releases to mount. The first one that verifies is used.
     pub candidates: Vec<(ReleaseLocation, String)>,

@@ -229,7 +229,7 @@ pub fn read_downloads(fragment: &mut Fragment, downloads: &BTreeMap<Vec<u8>, Sec
     let mut written = Vec::new();
     for remote in std::mem::take(&mut fragment.remote_files) {
         match downloads.get(&remote.request_id()) {
-            Some(body) => written.extend(read_file(fragment, &remote.file, remote.decode_body(body))),
+            Some(body) => written.extend(read_file(fragment, &remote.file, remote.decode_and_verify_body(body))),
             None => fragment.remote_files.push(remote),
         }
     }

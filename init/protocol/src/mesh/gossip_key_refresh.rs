@@ -1,4 +1,4 @@
-//! Decides when a node asks a control plane for the gossip key by enrolment, because the mesh does not provide it.
+//! Decides when a node asks a control plane for the mesh key (gossip key) by enrolment, because no member provides it.
 
 use std::fmt;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //!
 //! 1. A control plane raises the epoch in the ConfigMap. Whoever succeeds makes this epoch's key.
 //! 2. It publishes the key's record and the key in the mesh.
-//! 3. Once it uses the key itself, it adds the removals that the key answers to the ConfigMap.
+//! 3. Once it uses the key itself, it adds the removals that the key covers to the ConfigMap.
 //!
 //! If the control plane fails in between, its claim remains. After a minute another one makes the next epoch's key.
 

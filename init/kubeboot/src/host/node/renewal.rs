@@ -52,7 +52,7 @@ pub fn renew_node_files(root: &SystemRoot, this_node: &ThisNode) -> Result<Renew
         false => Vec::new(),
     };
     let mut messages = describe_steps(&steps);
-    for path in render_static_pods(root, this_node)? {
+    for path in write_static_pod_manifests(root, this_node)? {
         messages.push(format!("{path} has changed; its pod restarts with the new certificates"));
     }
     let kubelet_client_renewed =
@@ -187,7 +187,7 @@ pub fn build_control_plane_spec(this_node: &ThisNode) -> ControlPlaneSpec {
 ///
 /// # Errors
 /// A message with the file and the system's error.
-pub fn render_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, HostError> {
+pub fn write_static_pod_manifests(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, HostError> {
     let context = build_render_context(root, this_node);
     let manifests =
         [static_pods::render_boot_manifests(&context), static_pods::render_agent_manifests(&context)].concat();
@@ -198,7 +198,7 @@ pub fn render_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec
 ///
 /// # Errors
 /// A message with the file and the system's error.
-pub fn render_api_server_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, HostError> {
+pub fn write_boot_manifests(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<String>, HostError> {
     let context = build_render_context(root, this_node);
     node_files::write_rendered_files(root, &context, &static_pods::render_boot_manifests(&context))
 }
@@ -218,7 +218,7 @@ pub(in crate::host) fn build_render_context<'a>(root: &SystemRoot, this_node: &'
 }
 
 /// Returns whether the manifests of the static pods that wait for the API server were written since this boot.
-pub fn has_agent_pod_manifests(root: &SystemRoot, this_node: &ThisNode) -> bool {
+pub fn has_deferred_pod_manifests(root: &SystemRoot, this_node: &ThisNode) -> bool {
     let manifests = static_pods::render_agent_manifests(&build_render_context(root, this_node));
     manifests.iter().any(|manifest| files::exists(&root.path(&manifest.path)))
 }

@@ -38,7 +38,7 @@ pub fn build_policy() -> Value {
             build_variable("oldBackendType", &if_updated(annotation("oldObject", "backend-type"))),
             build_variable("backendData", &annotation("object", "backend-data")),
             build_variable("oldBackendData", &if_updated(annotation("oldObject", "backend-data"))),
-            // Same as `macOf` in flanneld: 02:6b and the four bytes of the CIDR's address.
+            // Same as `deriveVTEPMAC` in flanneld: 02:6b and the four bytes of the CIDR's address.
             build_variable("vtepMAC", "variables.podCIDRs.size() != 1 ? '' : '02:6b:' + variables.podCIDRs[0].split('/')[0].split('.')\
                              .map(part, (int(part) < 16 ? '0' : '') + '%x'.format([int(part)])).join(':')"),
         ],

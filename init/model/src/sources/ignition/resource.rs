@@ -84,8 +84,8 @@ impl RemoteFile {
     }
 
     /// Decompresses a downloaded body, and verifies its digest.
-    pub fn decode_body(&self, body: &[u8]) -> Result<SecretBytes, ContentsError> {
-        unpack_contents(self.file.contents.as_ref(), Zeroizing::new(body.to_vec()))
+    pub fn decode_and_verify_body(&self, body: &[u8]) -> Result<SecretBytes, ContentsError> {
+        decompress_and_verify(self.file.contents.as_ref(), Zeroizing::new(body.to_vec()))
     }
 }
 
@@ -136,13 +136,13 @@ pub(super) fn decode_inline(resource: Option<&Resource>) -> Result<SecretBytes, 
         Ok::<(), std::convert::Infallible>(())
     });
     match fragment {
-        Ok(None) => unpack_contents(resource, contents),
+        Ok(None) => decompress_and_verify(resource, contents),
         Ok(Some(_)) => Err(ContentsError::DataUrl("with `#`, which must be written as %23")),
         Err(_) => Err(ContentsError::DataUrl("with wrong base64")),
     }
 }
 
-fn unpack_contents(resource: Option<&Resource>, bytes: SecretBytes) -> Result<SecretBytes, ContentsError> {
+fn decompress_and_verify(resource: Option<&Resource>, bytes: SecretBytes) -> Result<SecretBytes, ContentsError> {
     let contents = match resource.and_then(|resource| resource.compression.as_deref()) {
         None | Some("") => bytes,
         Some("gzip") => gzip::decompress_gzip(&bytes).map_err(ContentsError::Compression)?,

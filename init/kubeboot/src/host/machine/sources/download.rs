@@ -53,7 +53,7 @@ fn fetch_body(root: &SystemRoot, file: &RemoteFile, url: Url) -> Result<SecretBy
     // The buffer never grows, which would leave a copy behind.
     let mut body = SecretBytes::new(Vec::with_capacity(MAX_SOURCE_BYTES + 1));
     http::read_body(response, MAX_SOURCE_BYTES as u64, &mut body)?;
-    file.decode_body(&body).map_err(|error| HostError::unexpected(format!("found {error}")))?;
+    file.decode_and_verify_body(&body).map_err(|error| HostError::unexpected(format!("found {error}")))?;
     Ok(body)
 }
 

@@ -152,7 +152,7 @@ fn prepare_root(root: &SystemRoot, this_node: &ThisNode) {
         &kubernetes::policies::render_files(),
     )
     .unwrap();
-    renewal::render_api_server_pods(root, this_node).unwrap();
+    renewal::write_boot_manifests(root, this_node).unwrap();
     for (path, from) in [
         (format!("{}/bin/etcd", paths::RELEASE_MOUNT), find_program("ETCD")),
         (format!("{}/bin/kube-apiserver", paths::RELEASE_MOUNT), find_program("KUBE_APISERVER")),
