@@ -307,7 +307,9 @@ fn check_ignition(env: &mut TestEnvironment) -> Result<()> {
     let (listener, address) = env.backend.listen_for_machines(&env.network)?;
     let server = Registry::serve_archive(listener, &archive, &env.folder.join("registry"))?;
     let digest = format!("{:x}", Sha256::digest(TOML_USER_DATA));
-    let source = format!("http://{address}/v2/settings/blobs/sha256:{digest}");
+    // systemd-resolved knows the host by this name, so the static kubeboot has to resolve a name.
+    let (_, port) = address.rsplit_once(':').context("the server has no port")?;
+    let source = format!("http://_gateway:{port}/v2/settings/blobs/sha256:{digest}");
     let contents = json!({"source": source, "verification": {"hash": format!("sha256-{digest}")}});
     let config = json!({
         "ignition": {"version": "3.4.0"},
