@@ -120,7 +120,12 @@ pub(super) fn run_go_tests(groups: &[ComponentGroup]) -> Result<usize> {
             continue;
         }
         let mut command = create_go_command();
-        command.current_dir(&folder).args(["test", "-mod=readonly"]).arg(format!("-tags={}", group.tags.join(",")));
+        // With the flags of the release, Go compiles the libraries once for both.
+        command.env("CGO_ENABLED", if group.cgo_packages.is_some() { "1" } else { "0" });
+        command
+            .current_dir(&folder)
+            .args(["test", "-trimpath", "-mod=readonly"])
+            .arg(format!("-tags={}", group.tags.join(",")));
         command::run_command(command.arg("./..."), &format!("test the Go code of {}", group.name))?;
         tested += 1;
     }
