@@ -1,18 +1,20 @@
 //! Finds the addresses of the API servers: from the API itself, from the mesh, or from a control plane's enrolment
 //! server.
 
+use model::paths;
 use model::plan::record::ApiEndpoints;
+use protocol::balancer::BalancerView;
 use tracing::{info, warn};
 
 use crate::agent::schedule::AgentTask;
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
-use crate::host::clock;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::ApiError;
 use crate::host::kubernetes::etcd::{self, MembershipReply};
 use crate::host::kubernetes::reconcile;
 use crate::host::mesh::controller::MeshController;
 use crate::host::node::renewal;
+use crate::host::{clock, files};
 
 /// The message after a successful query.
 const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API servers";
@@ -92,11 +94,20 @@ impl Agent<'_> {
 
     pub(super) fn maintain_mesh(&mut self) {
         self.serve_admins();
+        // Without another server, the balancer keeps the connection of a watch open, so the watch notices nothing.
+        if self.has_balancer_lost_all_servers() {
+            self.schedule.trigger(&[AgentTask::Endpoints]);
+        }
         let Some(mesh) = &mut self.mesh else { return };
         mesh.maintain_membership();
         if mesh.needs_publishing() {
             self.schedule.trigger(&[AgentTask::MeshRecords]);
         }
+    }
+
+    fn has_balancer_lost_all_servers(&self) -> bool {
+        let bytes = files::read_optional(&self.root.path(paths::BALANCER_VIEW)).ok().flatten().unwrap_or_default();
+        serde_json::from_slice::<BalancerView>(&bytes).is_ok_and(|view| view.count_healthy_servers() == 0)
     }
 
     /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.

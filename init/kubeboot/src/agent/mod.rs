@@ -140,7 +140,6 @@ impl<'a> Agent<'a> {
         let changes = watches::start_watches(&self.api_client, self.this_node.is_control_plane())
             .context("start a thread for a watch")?;
         self.schedule.set_next_run(AgentTask::Renewals, clock::monotonic() + FIRST_RENEWAL_DELAY);
-        let mut backoff = wait::Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
         let (mut last_warning, mut logged_error) = (LastMessage::default(), LastMessage::default());
         loop {
             systemd::notify_watchdog();
@@ -153,31 +152,28 @@ impl<'a> Agent<'a> {
             if watch.was_set(clock::unix_seconds(), clock::monotonic()) {
                 self.schedule.trigger(schedule::CLOCK_DEPENDENT_TASKS);
             }
-            let pause = match self.run_due_tasks(events) {
-                Ok(()) => {
+            match self.run_due_tasks(events).map_err(|error| error.to_string()) {
+                Err(message) if logged_error.update(&message) => {
+                    systemd::notify_status(&message);
+                    warn!("{message}");
+                }
+                _ if self.schedule.has_failures() => {}
+                _ => {
                     systemd::notify_status(warning.as_deref().unwrap_or("everything is as it should be"));
-                    backoff.reset();
                     logged_error = LastMessage::default();
-                    self.schedule.next_run().saturating_sub(clock::monotonic()).min(MAX_PAUSE)
                 }
-                Err(error) => {
-                    let message = error.to_string();
-                    if logged_error.update(&message) {
-                        systemd::notify_status(&message);
-                        warn!("{message}");
-                    }
-                    backoff.next_pause()
-                }
-            };
+            }
+            // Changes that arrive together are handled together.
             wait::sleep(MIN_RETRY_PAUSE);
-            let first_change = changes.recv_timeout(pause.saturating_sub(MIN_RETRY_PAUSE));
+            let first_change =
+                changes.recv_timeout(self.schedule.next_run().saturating_sub(clock::monotonic()).min(MAX_PAUSE));
             for tasks in first_change.into_iter().chain(changes.try_iter().take(watches::MAX_QUEUED_CHANGES)) {
                 self.schedule.trigger(tasks);
             }
         }
     }
 
-    /// Runs every task that is due. Returns the last error.
+    /// Runs every task that is due. Returns the error of the first failing task, if it was among them.
     fn run_due_tasks(&mut self, events: &mut EventWriter) -> Result<(), HostError> {
         let mut outcome = Ok(());
         for task in self.schedule.take_due_tasks(clock::monotonic()) {
@@ -185,10 +181,16 @@ impl<'a> Agent<'a> {
             let start = clock::monotonic();
             let result = self.run_task(task, events);
             debug!(?task, ?result, seconds = (clock::monotonic() - start).as_secs_f64(), "ran a task");
-            if !matches!(result, Ok(true)) {
-                self.schedule.set_next_run(task, start);
+            match result {
+                Ok(true) => {}
+                Ok(false) => self.schedule.set_next_run(task, start),
+                Err(error) => {
+                    // The same task speaks for all, or the errors of several would alternate on the console.
+                    if self.schedule.record_failure(task) {
+                        outcome = Err(error);
+                    }
+                }
             }
-            outcome = result.and(outcome);
         }
         outcome
     }

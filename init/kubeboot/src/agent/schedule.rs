@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use crate::agent::{MAX_RETRY_PAUSE, MIN_RETRY_PAUSE};
+use crate::host::wait::Backoff;
+
 /// How often a task runs although no watch reported a change, like the resync period of a Kubernetes controller.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// How often certificates are checked. Those with the shortest lifetime are due two days before they expire.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1800);
 /// How often the agent checks the status of the mesh.
 const MESH_INTERVAL: Duration = Duration::from_secs(15);
-/// Changes start a task at most this often, however many machines join, and even if somebody undoes its work at once.
-const MIN_TRIGGER_INTERVAL: Duration = Duration::from_secs(2);
+/// A task's backoff starts again after it has not run for this long.
+const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 /// A task that the agent repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +68,12 @@ pub const CLOCK_DEPENDENT_TASKS: &[AgentTask] =
 struct ScheduledTask {
     task: AgentTask,
     interval: Duration,
-    last_run: Duration,
+    /// Slows down a task that fails or is triggered again and again: while many machines join, or while somebody undoes
+    /// its work.
+    backoff: Backoff,
+    /// The end of the current backoff.
+    not_before: Duration,
+    has_failed: bool,
     next_run: Duration,
 }
 
@@ -76,15 +84,27 @@ impl Schedule {
     /// Returns a schedule in which every task is due.
     pub fn new(is_control_plane: bool) -> Self {
         let tasks = if is_control_plane { CONTROL_PLANE_TASKS } else { WORKER_TASKS };
-        let (last_run, next_run) = (Duration::ZERO, Duration::ZERO);
-        Schedule(tasks.iter().map(|&(task, interval)| ScheduledTask { task, interval, last_run, next_run }).collect())
+        let schedule = |&(task, interval): &(AgentTask, Duration)| ScheduledTask {
+            task,
+            interval,
+            backoff: Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE),
+            not_before: Duration::ZERO,
+            has_failed: false,
+            next_run: Duration::ZERO,
+        };
+        Schedule(tasks.iter().map(schedule).collect())
     }
 
     /// Returns the tasks to run now, and schedules each of them again after its interval.
     pub fn take_due_tasks(&mut self, now: Duration) -> Vec<AgentTask> {
         let mut due = Vec::new();
         for entry in self.0.iter_mut().filter(|entry| entry.next_run <= now) {
-            (entry.last_run, entry.next_run) = (now, now + entry.interval);
+            if now >= entry.not_before + QUIET_PERIOD {
+                entry.backoff.reset();
+            }
+            entry.not_before = now + entry.backoff.next_pause();
+            entry.next_run = now + entry.interval;
+            entry.has_failed = false;
             due.push(entry.task);
         }
         due
@@ -99,11 +119,23 @@ impl Schedule {
         self.0.iter_mut().filter(|entry| entry.task == task).for_each(|entry| entry.next_run = time);
     }
 
-    /// Reschedules a task to `time` if that is earlier, as far as [`MIN_TRIGGER_INTERVAL`] allows.
+    /// Reschedules a task to `time` if that is earlier, as far as its backoff allows.
     pub fn schedule_earlier(&mut self, task: AgentTask, time: Duration) {
         if let Some(entry) = self.0.iter_mut().find(|entry| entry.task == task) {
-            entry.next_run = entry.next_run.min(time.max(entry.last_run + MIN_TRIGGER_INTERVAL));
+            entry.next_run = entry.next_run.min(time.max(entry.not_before));
         }
+    }
+
+    /// Schedules a retry after the task's backoff. Returns whether no task before it in the list is failing.
+    pub fn record_failure(&mut self, task: AgentTask) -> bool {
+        self.0.iter_mut().filter(|entry| entry.task == task).for_each(|entry| entry.has_failed = true);
+        self.trigger(&[task]);
+        self.0.iter().find(|entry| entry.has_failed).is_some_and(|entry| entry.task == task)
+    }
+
+    /// Returns whether the last run of any task failed.
+    pub fn has_failures(&self) -> bool {
+        self.0.iter().any(|entry| entry.has_failed)
     }
 
     /// Lets the tasks run as soon as possible.
@@ -131,8 +163,25 @@ mod tests {
         schedule.take_due_tasks(START);
         (0..100).for_each(|_| schedule.trigger(&[AgentTask::ExpiredTokens]));
         assert_eq!(schedule.take_due_tasks(START), []);
-        assert_eq!(schedule.take_due_tasks(START + MIN_TRIGGER_INTERVAL), [AgentTask::ExpiredTokens]);
+        assert_eq!(schedule.take_due_tasks(START + 2 * MIN_RETRY_PAUSE), [AgentTask::ExpiredTokens]);
         assert_eq!(schedule.next_run(), START + MESH_INTERVAL);
+    }
+
+    #[test]
+    fn changes_do_not_shorten_the_backoff_of_a_failing_task() {
+        let (mut schedule, mut runs) = (Schedule::new(false), 0);
+        for tenths in 0..600 {
+            if schedule.take_due_tasks(START + Duration::from_millis(100 * tenths)).contains(&AgentTask::Endpoints) {
+                runs += 1;
+                schedule.record_failure(AgentTask::Endpoints);
+            }
+            schedule.trigger(&[AgentTask::Endpoints]);
+        }
+        assert!(schedule.has_failures() && (8..=10).contains(&runs), "{runs} runs in a minute");
+        let later = START + RESYNC_INTERVAL;
+        schedule.take_due_tasks(later);
+        schedule.trigger(&[AgentTask::Endpoints]);
+        assert!(!schedule.has_failures() && schedule.next_run() < later + 2 * MIN_RETRY_PAUSE);
     }
 
     #[test]

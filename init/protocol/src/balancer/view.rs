@@ -47,10 +47,14 @@ impl BalancerView {
         serde_json::to_string(self).expect("strings and booleans") + "\n"
     }
 
+    pub fn count_healthy_servers(&self) -> usize {
+        self.servers.iter().filter(|server| !server.draining && server.health == "healthy").count()
+    }
+
     /// Returns one line for `systemctl status`.
     pub fn summary(&self) -> String {
         let listed = || self.servers.iter().filter(|server| !server.draining);
-        let healthy = listed().filter(|server| server.health == "healthy").count();
+        let healthy = self.count_healthy_servers();
         let preferred = listed().find(|server| server.preferred).map_or("none", |server| server.address.as_str());
         format!("{healthy} of {} API servers are healthy; new connections go to {preferred}", listed().count())
     }

@@ -182,6 +182,7 @@ impl<'a> MeshDriver<'a> {
     /// # Errors
     /// A generation can't be saved.
     pub async fn run(mut self, commands: &mut Receiver<MeshCommand>) -> Result<DriverExit, HostError> {
+        self.shared.status().record_changes += 1;
         // The actions that are due at the start come with the first event.
         self.process_event(MeshEvent::Tick)?;
         self.update_seeds()?;
@@ -360,7 +361,10 @@ impl<'a> MeshDriver<'a> {
             let created = RecordSigner::new(&self.config.root, self.config.cluster_id, self.mesh.me().id, now);
             self.record_signer = created.map_err(|error| log_error(Err(error.context("no record can be signed")))).ok();
         }
-        let Some(signer) = &self.record_signer else { return Ok(false) };
+        let Some(signer) = &self.record_signer else {
+            self.shared.status().record_changes += 1;
+            return Ok(false);
+        };
         let signed = signer.sign(record, now).bytes();
         self.process_event(MeshEvent::PublishRecord(&signed))?;
         Ok(true)

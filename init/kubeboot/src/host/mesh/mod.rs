@@ -98,7 +98,8 @@ pub struct MeshStatus {
     pub key_epoch: u64,
     /// Whether another node has a newer key that this node did not get.
     pub is_key_outdated: bool,
-    /// Counts the records that the mesh has stored or replaced.
+    /// Grows whenever the records may differ from those published: one was stored or could not be signed, or the mesh
+    /// restarted.
     pub record_changes: u64,
     /// The API servers from the mesh's record, while it is valid.
     pub endpoints: Option<ApiEndpoints>,

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::host::enrolment::tests::agent::*;
 
-/// A tenth of the agent's resync interval.
-const REACTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// A fifth of the agent's resync interval.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn check_agent_reacts_to_changes(machine: &ControlPlaneMachine) {
