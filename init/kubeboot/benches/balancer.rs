@@ -1,5 +1,5 @@
 //! Measures the cost of the balancer: its memory, and its throughput and latency as ratios to a direct connection
-//! within one run. Run it with `cargo bench -p kubeboot --bench balancer`.
+//! within one run. Run it with `cargo bench -p kubeboot --bench balancer`; `KUBEBOOT=PATH` selects another binary.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a benchmark of a process, over sockets")]
 
 use std::io::{Read, Write};
@@ -75,7 +75,7 @@ fn start_balancer(server: SocketAddr) -> (Child, SocketAddr, tempfile::TempDir) 
     std::fs::write(path("endpoints"), model::plan::record::ApiEndpoints::new([server]).to_json()).expect("a file");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kubeboot"));
+    let mut command = Command::new(std::env::var_os("KUBEBOOT").unwrap_or(env!("CARGO_BIN_EXE_kubeboot").into()));
     command.arg("balancer").arg("--endpoints").arg(path("endpoints")).arg("--view").arg(path("view"));
     command.arg("--authority").arg(path("none")).stdin(Stdio::from(OwnedFd::from(listener))).stdout(Stdio::null());
     let child = command.spawn().expect("kubeboot");

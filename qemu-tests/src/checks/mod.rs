@@ -167,8 +167,8 @@ fn run_clippy() -> Result<TestCounts> {
 }
 
 fn run_unit_tests() -> Result<TestCounts> {
-    // One test needs `sfdisk` to read a partition table.
-    host::ensure_packages(&["fdisk"])?;
+    // Tests read a partition table, and create and unpack volumes.
+    host::ensure_packages(&["fdisk", "mtools", "xorriso"])?;
     // This program was built with the same profile, so its libraries are not built again.
     let mut count = run_cargo_tests(&mut cargo_command(&[
         "test",

@@ -45,10 +45,7 @@ pub fn download_remote_files(
                 summary: "A remote file of the Ignition config can't be used".to_owned(),
                 reasons: vec![format!("{} ({})", timeout.last_seen, file.origin)],
                 state: "No settings were saved.".to_owned(),
-                fix: vec![
-                    "check the server, and this machine's network and clock; or write the contents into the config."
-                        .to_owned(),
-                ],
+                fix: vec!["check the URL, the digest and the server, and this machine's network and clock.".to_owned()],
             },
         })?;
         sources.downloads.insert(file.request_id(), body);

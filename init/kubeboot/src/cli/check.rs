@@ -1,10 +1,12 @@
 //! `kubeboot check`: shows what a boot would make of settings. Works on any machine, without root, and changes nothing.
 
-use model::console_text::{ColorMode, ErrorReport, format_warning};
+use model::console_text::{ColorMode, ErrorReport, format_note};
 use model::exit::Exit;
-use model::settings::Role;
+use model::facts::network_config::read_match_section;
 use model::settings::description::{DescribedSetting, describe_given_settings};
-use model::sources::REJECTED_STATE;
+use model::settings::{Role, ValidatedSettings};
+use model::sources::{REJECTED_STATE, parse_sources};
+use protocol::admin::key_line::collect_settings_keys;
 use serde_json::json;
 
 use crate::boot::{AddressWait, BootReporter, CommandError, EffectiveConfig, check_role, download_remote_files};
@@ -17,7 +19,7 @@ use crate::host::root::SystemRoot;
 #[command(after_help = "Examples:\n  \
     kubeboot check user-data                               one file\n  \
     kubeboot check user-data network-config kubeboot.token  all files of a machine\n  \
-    kubeboot check seed/                                   a folder with the files of a NoCloud or ConfigDrive volume\n  \
+    kubeboot check seed.iso                                a NoCloud or ConfigDrive volume, as an image or a folder\n  \
     kubeboot check worker.yaml kubeboot.role=worker        with kernel parameters\n  \
     terraform output -raw user_data | kubeboot check -     standard input\n\n\
     The name says what a file holds: network-config, meta-data, vendor-data, cmdline (a kernel command line), the\n\
@@ -25,7 +27,7 @@ use crate::host::root::SystemRoot;
     user-data.\n\n\
     Exits as the boot would: with 2 if something is wrong, and with 6 if nothing gives a role.")]
 pub struct Args {
-    /// Everything that one machine gets: files, folders with the files of a volume, kernel parameters
+    /// Everything that one machine gets: files, volumes as images or folders, kernel parameters
     #[arg(value_name = "FILE|VOLUME|KEY=VALUE", required = true)]
     sources: Vec<String>,
     /// Don't download the remote files of an Ignition config
@@ -41,7 +43,15 @@ pub fn run(args: &Args) -> Exit {
 }
 
 fn check_sources(args: &Args) -> Result<Exit, CommandError> {
-    let mut sources = sources::read_named_sources(&args.sources).into_sources();
+    let unreadable = |error| {
+        output::build_error(
+            Exit::BadInput,
+            "Nothing was checked",
+            error,
+            "give readable files, or a folder with a volume's files.",
+        )
+    };
+    let mut sources = sources::read_named_sources(&args.sources).map_err(unreadable)?.into_sources();
     if !args.offline {
         download_remote_files(
             &SystemRoot::host(),
@@ -52,24 +62,53 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
     }
     let validated =
         model::sources::check_sources(&sources).map_err(|report| CommandError { exit: Exit::BadInput, report })?;
-    let (settings, warnings) = (describe_given_settings(&validated), validated.warnings.clone());
-    let role = check_role(&EffectiveConfig::for_new_machine(validated)).map_err(|error| CommandError {
+    let is_complete = parse_sources(&sources).remote_files.is_empty();
+    let (settings, notes) = (describe_given_settings(&validated), collect_notes(&validated, &args.sources));
+    // A file that was not downloaded may hold the role or the token.
+    let role = if is_complete { check_role(&EffectiveConfig::for_new_machine(validated)) } else { Ok(None) };
+    let role = role.map_err(|error| CommandError {
         report: ErrorReport { state: REJECTED_STATE.to_owned(), ..error.report },
         ..error
     })?;
     match args.output {
         OutputFormat::Json => {
-            let notes: Vec<String> = warnings.iter().map(ToString::to_string).collect();
             print_json(&json!({"role": role, "settings": settings, "notes": notes}))?;
         }
         OutputFormat::Text => {
             let settings: String = settings.iter().map(DescribedSetting::to_line).collect();
-            let notes: String =
-                warnings.iter().map(|warning| format_warning(warning, ColorMode::Plain) + "\n").collect();
-            print_text(&format!("{settings}{notes}{}\n", describe_role(role)))?;
+            let notes: String = notes.iter().map(|note| format_note(note, ColorMode::Plain) + "\n").collect();
+            let verdict = if is_complete { describe_role(role) } else { "No errors in the parts that were checked." };
+            print_text(&format!("{settings}{notes}{verdict}\n"))?;
         }
     }
-    Ok(if role.is_some() { Exit::Success } else { Exit::NoRole })
+    Ok(if role.is_some() || !is_complete { Exit::Success } else { Exit::NoRole })
+}
+
+/// Returns the warnings of a boot, and likely mistakes that are no error in the settings.
+fn collect_notes(validated: &ValidatedSettings, arguments: &[String]) -> Vec<String> {
+    let mut notes: Vec<String> = validated.warnings.iter().map(ToString::to_string).collect();
+    let settings = &validated.settings;
+    if settings.role == Some(Role::Init) && collect_settings_keys(settings).is_empty() {
+        notes.push(
+            "no ssh key is given, so nobody could administer this cluster. Fix: add the setting admin".to_owned(),
+        );
+    }
+    if settings
+        .os
+        .network
+        .iter()
+        .flat_map(read_match_section)
+        .any(|(key, name)| key == "Name" && name.starts_with("eth"))
+    {
+        notes.push(
+            "the network-config names a card eth…, but the image uses names such as ens18. Fix: match its MAC address"
+                .to_owned(),
+        );
+    }
+    if arguments.iter().any(|argument| sources::is_kernel_parameter(argument) && !argument.contains("kubeboot.")) {
+        notes.push("kernel parameters without the prefix kubeboot. are no settings, and were not checked".to_owned());
+    }
+    notes
 }
 
 fn describe_role(role: Option<Role>) -> &'static str {
@@ -87,6 +126,15 @@ mod tests {
     use crate::host::files::write_volatile;
 
     #[test]
+    fn likely_mistakes_get_a_note() {
+        let arguments = ["kubeboot.role=init", "name=cp-1"].map(str::to_owned);
+        let mut files = sources::read_named_sources(&arguments).unwrap();
+        files.add_file("network-config", b"version: 2\nethernets: {eth0: {dhcp4: true}}".to_vec().into());
+        let notes = collect_notes(&files.validate().unwrap(), &arguments).concat();
+        assert!(["no ssh key", "ens18", "prefix"].iter().all(|text| notes.contains(text)), "{notes}");
+    }
+
+    #[test]
     fn check_ends_as_the_boot_would() {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
@@ -100,13 +148,14 @@ mod tests {
         let check = |sources: &[&str]| {
             let sources = sources.iter().map(|source| (*source).to_owned()).collect();
             check_sources(&Args { sources, offline: false, output: OutputFormat::Json }).map_err(|error| {
-                assert_eq!(error.report.state, REJECTED_STATE);
+                assert_eq!(error.report.state == REJECTED_STATE, error.report.summary != "Nothing was checked");
                 error.exit
             })
         };
         assert_eq!(check(&[user_data]), Ok(Exit::NoRole));
         assert_eq!(check(&[volume, "kubeboot.role=init"]), Ok(Exit::Success));
         assert_eq!(check(&[user_data, "kubeboot.role=worker", token]), Ok(Exit::Success));
+        assert_eq!(check(&["console=ttyS0 kubeboot.role=init"]), Ok(Exit::Success));
         for wrong in [
             &[user_data, "kubeboot.role=worker"][..],
             &[user_data, "kubeboot.role=control-plane", token],

@@ -20,7 +20,7 @@ use crate::cli::{OutputFormat, issued_kubeconfig, token};
     before it expires.")]
 pub struct Args {
     /// The file to write, with mode 0600; an existing file is replaced. By default, standard output
-    #[arg(long, short, value_name = "FILE")]
+    #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: Option<PathBuf>,
     /// How long the certificate is valid: a number with s, m, h or d; at most 30d
     #[arg(long, default_value = "7d", value_parser = token::parse_lifetime)]

@@ -164,6 +164,14 @@ fn parse_arguments<T: Into<OsString> + Clone>(
                 format!("{flag} can't be used with {}, which acts on the machine that it runs on", path.join(" "));
             Err(definition.error(ErrorKind::ArgumentConflict, text))
         }
+        // The user may believe that these commands change the other node.
+        None if matches!(path[..], ["reset" | "init" | "join"]) && command_line.target.node().is_some() => {
+            let text = format!(
+                "KUBEBOOT_NODE is set, but {} changes the machine that it runs on. Unset the variable",
+                path[0]
+            );
+            Err(definition.error(ErrorKind::ArgumentConflict, text))
+        }
         Some(flag) if command_line.target.node().is_none() => {
             Err(definition.error(ErrorKind::MissingRequiredArgument, format!("{flag} needs a node: --node ADDR")))
         }
@@ -308,6 +316,7 @@ mod tests {
             "kubeboot --node 10.0.0.10 admin add",
             "kubeboot user create bob --output json",
             "kubeboot kubeconfig --ttl 1y",
+            "kubeboot kubeconfig -o json",
             "kubeboot support-bundle",
             &format!("kubeboot --fingerprint {fingerprint} status"),
             "kubeboot --node 10.0.0.10 reset --yes",

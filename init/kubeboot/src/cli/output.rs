@@ -1,6 +1,7 @@
 //! The output of commands, for people or as JSON, and how commands end.
 
 use std::io::Write as _;
+use std::path::PathBuf;
 
 use model::console_text::{ColorMode, ErrorReport};
 use model::exit::Exit;
@@ -35,6 +36,16 @@ impl From<RequestError> for CommandError {
     fn from(error: RequestError) -> Self {
         let report: ErrorReport = error.to_report();
         CommandError { exit: Exit::from_code(error.exit), report }
+    }
+}
+
+/// Parses `-o FILE`. By habit, people write `-o json`, which would put their credentials into a file of that name.
+pub fn parse_file_argument(text: &str) -> Result<PathBuf, String> {
+    match text {
+        "json" | "yaml" | "text" => {
+            Err(format!("-o names a file here, not a format. For a file of this name, write ./{text}"))
+        }
+        _ => Ok(text.into()),
     }
 }
 

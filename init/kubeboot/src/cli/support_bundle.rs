@@ -19,7 +19,7 @@ use crate::host::admin::output::AnswerWriter;
     read, and text that looks like a secret is removed. Check the bundle before you share it all the same.")]
 pub struct Args {
     /// The file to write, with mode 0600; `-` is standard output
-    #[arg(long, short, value_name = "FILE")]
+    #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: PathBuf,
 }
 

@@ -33,7 +33,7 @@ const IDENTITY_VARIABLE: &str = "KUBEBOOT_IDENTITY";
 const FINGERPRINT_VARIABLE: &str = "KUBEBOOT_FINGERPRINT";
 
 /// The node that a command works on, and how the admin and the node authenticate. Commands that work only on this
-/// machine reject these flags, and ignore the variables.
+/// machine reject these flags. Those that change the machine reject `KUBEBOOT_NODE` too.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Target {
     /// Send the command to this node: its name or address, with or without a port. Workers support status, logs,

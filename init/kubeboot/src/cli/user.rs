@@ -73,7 +73,7 @@ struct CreateArgs {
     #[arg(long)]
     allow_reserved: bool,
     /// The file to write, with mode 0600; an existing file is replaced. By default, standard output
-    #[arg(long, short, value_name = "FILE")]
+    #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: Option<PathBuf>,
     /// Output format
     #[arg(long, value_enum, default_value_t, requires_if("json", "out"))]

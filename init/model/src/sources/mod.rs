@@ -21,7 +21,7 @@ mod volume;
 use std::collections::BTreeMap;
 
 pub use ignition::{ContentsError, RemoteFile};
-pub use source_files::{REJECTED_STATE, SourceFiles, check_sources, quote_parameter};
+pub use source_files::{ImageFormat, REJECTED_STATE, SourceFiles, check_sources, detect_volume_image, quote_parameter};
 pub use volume::{UserDataVolume, VolumeLayout};
 use zeroize::Zeroizing;
 

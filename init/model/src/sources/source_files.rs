@@ -2,7 +2,7 @@
 
 use crate::console_text::{ErrorReport, build_settings_error};
 use crate::settings::{Origin, SettingError, Source, ValidatedSettings, validate_inputs};
-use crate::sources::{RawSources, SecretBytes, UserDataVolume, gzip, parse_sources};
+use crate::sources::{RawSources, SecretBytes, UserDataVolume, parse_sources};
 
 /// What the errors mean, in place of the state in which a boot leaves the machine.
 pub const REJECTED_STATE: &str = "A boot with these settings would stop and change nothing.";
@@ -51,11 +51,6 @@ pub struct SourceFiles {
 impl SourceFiles {
     /// Adds a file. Its name says what it holds.
     pub fn add_file(&mut self, path: &str, contents: SecretBytes) {
-        if is_disk_image(&contents) {
-            let problem = SettingError::unexpected(origin(path), "a disk image", "a file, or a folder with the files");
-            let fix = "unpack or mount the image, and check the folder: bsdtar -xf IMAGE -C FOLDER";
-            return self.add_problem(problem.with_fix(fix));
-        }
         let name = path.rsplit('/').next().unwrap_or(path);
         let (slot, file) = match FileKind::from_name(name) {
             FileKind::CommandLine => return self.add_parameters(&contents),
@@ -122,9 +117,24 @@ fn origin(path: &str) -> Origin {
     Origin::from_source(Source::UserData { file: path.to_owned() })
 }
 
-/// Detects ISO 9660 by its volume descriptor (ECMA-119, 8.1.2), and FAT and partition tables by their boot sector.
-fn is_disk_image(bytes: &[u8]) -> bool {
-    !gzip::is_gzip(bytes) && (bytes.get(32769..32774) == Some(b"CD001") || bytes.get(510..512) == Some(&[0x55, 0xaa]))
+/// The file system of a volume's image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImageFormat {
+    Iso9660,
+    Vfat,
+}
+
+/// Detects ISO 9660 by its volume descriptor (ECMA-119, 8.4), and FAT by its boot sector. Also returns the label.
+pub fn detect_volume_image(bytes: &[u8]) -> Option<(ImageFormat, &[u8])> {
+    let has_mark = |offset: usize, mark: &[u8]| bytes.get(offset..).is_some_and(|rest| rest.starts_with(mark));
+    let (format, label) = match () {
+        () if has_mark(32768, b"\x01CD001") => (ImageFormat::Iso9660, 32808..32840),
+        () if !has_mark(510, &[0x55, 0xaa]) => return None,
+        () if has_mark(54, b"FAT") => (ImageFormat::Vfat, 43..54),
+        () if has_mark(82, b"FAT32") => (ImageFormat::Vfat, 71..82),
+        () => return None,
+    };
+    Some((format, bytes.get(label)?.split(|byte| *byte == 0).next()?.trim_ascii_end()))
 }
 
 /// Quotes the value of a parameter `KEY=VALUE` that contains a blank, as the kernel command line needs it.
@@ -139,7 +149,7 @@ pub fn quote_parameter(parameter: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::sources::MAX_SOURCE_BYTES;
+
     use crate::sources::source_files::*;
 
     fn validate_files(files: &[(&str, &[u8])]) -> ErrorReport {
@@ -176,14 +186,11 @@ mod tests {
     }
 
     #[test]
-    fn second_machine_and_disk_image_are_rejected() {
+    fn second_machine_is_rejected() {
         let user_data = b"#cloud-config\nkubeboot: {role: init}\n".as_slice();
-        let mut iso = vec![0; MAX_SOURCE_BYTES + 1];
-        iso[32769..32774].copy_from_slice(b"CD001");
-        let report = validate_files(&[("cp-1.yaml", user_data), ("cp-2.yaml", user_data), ("seed.iso", &iso)]);
-        assert_eq!(report.reasons.len(), 2, "{report:?}");
+        let report = validate_files(&[("cp-1.yaml", user_data), ("cp-2.yaml", user_data)]);
+        assert_eq!(report.reasons.len(), 1, "{report:?}");
         assert!(report.reasons[0].contains("a second user-data") && report.fix[0].contains("each machine by itself"));
-        assert!(report.reasons[1].contains("a disk image") && report.fix[1].contains("bsdtar"), "{report:?}");
     }
 
     #[test]

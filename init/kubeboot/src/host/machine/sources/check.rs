@@ -1,38 +1,94 @@
 //! Reads the sources that a person names for `kubeboot check`. Needs no rights but those to read the files.
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
-use model::settings::Source;
-use model::sources::{MAX_SOURCE_BYTES, RawSources, SecretBytes, SourceFiles, VolumeLayout, quote_parameter};
+use model::settings::redaction::redact_message;
+use model::sources::{
+    ImageFormat, MAX_SOURCE_BYTES, RawSources, SecretBytes, SourceFiles, VolumeLayout, detect_volume_image,
+    quote_parameter,
+};
 use zeroize::Zeroizing;
 
-use crate::host::machine::sources::{build_read_error, read_volume};
+use crate::host::error::{Context, HostError};
+use crate::host::machine::sources::{VOLUME_LABELS, read_volume};
+use crate::host::process::run_program;
 
-/// Reads files, folders with the files of a volume, and kernel parameters `KEY=VALUE`. `-` is standard input.
-pub fn read_named_sources(arguments: &[String]) -> SourceFiles {
+/// Limits the image of a volume, which is unpacked in memory.
+const MAX_IMAGE_BYTES: u64 = 256 << 20;
+const UNPACK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reads files, volumes as folders or images, and kernel parameters `KEY=VALUE`. `-` is standard input.
+///
+/// # Errors
+/// An argument can't be read. That says nothing about a boot.
+pub fn read_named_sources(arguments: &[String]) -> Result<SourceFiles, HostError> {
     let mut sources = SourceFiles::default();
     for argument in arguments {
         let path = Path::new(argument);
-        if argument.split('/').next().is_some_and(|start| start.contains('=')) {
-            sources.add_parameters(quote_parameter(argument).as_bytes());
+        if is_kernel_parameter(argument) {
+            let is_whole_line = !argument.starts_with("kubeboot.") || argument.contains(" kubeboot.");
+            sources.add_parameters(if is_whole_line { argument.clone() } else { quote_parameter(argument) }.as_bytes());
         } else if path.is_dir() {
             let is_config_drive = path.join("openstack").is_dir();
             let layout = if is_config_drive { VolumeLayout::ConfigDrive } else { VolumeLayout::NoCloud };
-            let mut gathered = RawSources::default();
-            sources.add_volume(read_volume(&mut gathered, path, layout, argument));
-            gathered.problems.into_iter().for_each(|problem| sources.add_problem(problem));
+            add_folder(&mut sources, path, layout, argument);
         } else {
-            match read_file(path) {
-                Ok(contents) => sources.add_file(argument, contents),
-                Err(error) => {
-                    sources.add_problem(build_read_error(Source::UserData { file: argument.clone() }, path, &error))
+            let contents = read_file(path).context(format!("read {}", redact_message(argument)))?;
+            match detect_volume_image(&contents) {
+                Some((format, label)) => {
+                    add_image(&mut sources, argument, format, label).context(format!("unpack {argument}"))?
                 }
+                None => sources.add_file(argument, contents),
             }
         }
     }
-    sources
+    Ok(sources)
+}
+
+pub fn is_kernel_parameter(argument: &str) -> bool {
+    argument.split('/').next().is_some_and(|start| start.contains('='))
+}
+
+fn add_folder(sources: &mut SourceFiles, folder: &Path, layout: VolumeLayout, name: &str) {
+    let mut gathered = RawSources::default();
+    sources.add_volume(read_volume(&mut gathered, folder, layout, name));
+    gathered.problems.into_iter().for_each(|problem| sources.add_problem(problem));
+}
+
+/// Unpacks an image instead of mounting it, which only root could do.
+fn add_image(sources: &mut SourceFiles, name: &str, format: ImageFormat, label: &[u8]) -> Result<(), HostError> {
+    let Some((_, layout)) = VOLUME_LABELS.into_iter().find(|(known, _)| known.as_bytes() == label) else {
+        let label = label.escape_ascii();
+        return Err(HostError::unexpected(format!(
+            "expected the label cidata or config-2, found \"{label}\", which a boot ignores"
+        )));
+    };
+    let image = std::fs::canonicalize(name)?;
+    if File::open(&image)?.seek(io::SeekFrom::End(0))? > MAX_IMAGE_BYTES {
+        return Err(HostError::unexpected(format!("it is larger than {} MiB", MAX_IMAGE_BYTES >> 20)));
+    }
+    // The files may hold a token, so they stay in memory. The outer folder stays private, whatever modes the image has.
+    let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in("/dev/shm")?;
+    let folder = private.path().join("volume");
+    std::fs::create_dir(&folder)?;
+    let (image, target) = (image.to_string_lossy(), folder.to_string_lossy());
+    let unpacked = match format {
+        ImageFormat::Iso9660 => run_program(
+            "xorriso",
+            &["-osirrox", "on", "-indev", &format!("stdio:{image}"), "-extract", "/", &target],
+            UNPACK_TIMEOUT,
+        ),
+        ImageFormat::Vfat => run_program("mcopy", &["-s", "-i", &image, "::/*", &target], UNPACK_TIMEOUT),
+    };
+    // Read-only folders could not be removed.
+    run_program("chmod", &["-R", "u+rwX", &target], UNPACK_TIMEOUT)?;
+    unpacked.advise("Images need the packages xorriso and mtools")?;
+    add_folder(sources, &folder, layout, name);
+    Ok(())
 }
 
 /// Reads one byte more than a source may have, so that the parser reports a longer one.
@@ -44,4 +100,30 @@ fn read_file(path: &Path) -> io::Result<SecretBytes> {
         false => File::open(path)?.take(limit).read_to_end(&mut contents)?,
     };
     Ok(contents)
+}
+
+#[cfg(test)]
+mod tests {
+    use model::settings::Role;
+
+    use crate::host::machine::sources::check::*;
+
+    #[test]
+    fn images_are_read_if_they_have_the_label() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("user-data"), "#kubeboot\nrole = 'init'").unwrap();
+        let read_role = |create: &str| {
+            let script = format!("cd {} && rm -f seed && {create}", folder.path().display());
+            run_program("sh", &["-c", &script], UNPACK_TIMEOUT).unwrap();
+            let sources = read_named_sources(&[format!("{}/seed", folder.path().display())]);
+            sources.map(|sources| sources.validate().unwrap().settings.role)
+        };
+        assert_eq!(read_role("xorrisofs -V cidata -r -J -o seed user-data"), Ok(Some(Role::Init)));
+        assert_eq!(
+            read_role("mformat -C -f 1440 -v CIDATA -i seed && mcopy -i seed user-data ::"),
+            Ok(Some(Role::Init))
+        );
+        let error = read_role("xorrisofs -V seed -r -o seed user-data").unwrap_err();
+        assert!(error.to_string().contains("expected the label cidata"), "{error}");
+    }
 }
