@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -261,12 +262,6 @@ pub fn ensure_identical(first: &Path, again: &Path) -> Result<()> {
         again.display()
     );
     Ok(())
-}
-
-/// Encodes bytes as lower-case hexadecimal digits.
-#[must_use]
-pub fn encode_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The name of a cache entry: a hash of labelled inputs. Labels and lengths are hashed too, so different lists of

@@ -2,7 +2,7 @@
 //! `io.containerd.image.name`.
 
 use anyhow::Result;
-use model::cluster_records::objects::encode_hex;
+use model::hex::encode_hex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 

@@ -12,6 +12,7 @@ pub mod etcd;
 pub mod exit;
 pub mod facts;
 pub mod health;
+pub mod hex;
 pub mod kubernetes;
 pub mod node_removal;
 pub mod paths;

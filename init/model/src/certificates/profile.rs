@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::DAY;
-use crate::cluster_records::objects::encode_hex;
+use crate::hex::encode_hex;
 use crate::token::compute_fingerprint;
 
 /// A certificate authority of the cluster.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crate::certificates::{DAY, UnixSeconds};
+use crate::hex::encode_hex;
 use crate::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 
 pub mod objects;
@@ -70,5 +71,5 @@ pub struct NodeRecord {
 
 /// Shortens a token's id to its first 40 bits in hexadecimal digits, as lists and logs show it.
 pub fn shorten_token_id(id: &[u8; SECRET_LENGTH]) -> String {
-    objects::encode_hex(&id[..5])
+    encode_hex(&id[..5])
 }

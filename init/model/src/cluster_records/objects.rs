@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde_json::{Value, json};
 
 use crate::certificates::{UnixSeconds, profile};
 use crate::cluster_records::{NodeRecord, TokenOrigin, TokenRecord, shorten_token_id};
+use crate::hex::{decode_hex, encode_hex};
 use crate::release::timestamp::Timestamp;
 use crate::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 
@@ -89,11 +89,6 @@ pub fn format_address_label(address: IpAddr) -> String {
         IpAddr::V4(v4) => encode_hex(&v4.octets()),
         IpAddr::V6(v6) => encode_hex(&v6.octets()),
     }
-}
-
-/// Encodes bytes as hexadecimal digits.
-pub fn encode_hex(bytes: &[u8]) -> String {
-    HEXLOWER.encode(bytes)
 }
 
 /// Returns when the node was removed, in seconds since 1970. An object that was created by hand may not say it.
@@ -285,11 +280,6 @@ impl NodeObject {
         let record = NodeRecord { name, role: data.role()?, public_key: data.public_key()?, address };
         Ok(NodeObject { record, enrolled, token_id, admitted_at, resource_version: read_resource_version(object) })
     }
-}
-
-/// Decodes a fingerprint or the id of a token from hexadecimal digits.
-pub fn decode_hex(text: &str) -> Option<[u8; SECRET_LENGTH]> {
-    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
 /// The data of a ConfigMap, with error messages for damaged fields.

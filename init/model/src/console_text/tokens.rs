@@ -5,9 +5,10 @@ use std::borrow::Cow;
 use zeroize::Zeroizing;
 
 use crate::certificates::UnixSeconds;
-use crate::cluster_records::objects::{NodeObject, TokenObject, encode_hex, format_role, format_time};
+use crate::cluster_records::objects::{NodeObject, TokenObject, format_role, format_time};
 use crate::cluster_records::{TokenOrigin, TokenRecord, shorten_token_id};
 use crate::console_text::{ColorMode, TextStyle};
+use crate::hex::encode_hex;
 use crate::settings::Role;
 use crate::token::{JoinToken, NodeRole, Seed, Token, compute_fingerprint};
 

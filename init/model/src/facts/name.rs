@@ -4,8 +4,8 @@ use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-use crate::cluster_records::objects::encode_hex;
 use crate::facts::Facts;
+use crate::hex::encode_hex;
 use crate::settings::redaction::contains_token;
 use crate::settings::{Settings, normalize_node_name};
 

@@ -12,7 +12,7 @@ use crate::certificates::{
     CertificateAuthority, CertificateError, CertificateSpec, LeafCertificate, ParsedCertificate, UnixSeconds,
     verification,
 };
-use crate::cluster_records::objects::decode_hex;
+use crate::hex::decode_hex;
 use crate::kubernetes::kubeconfig;
 use crate::paths;
 use crate::plan::common_steps::make_write_step;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::certificates::{UnixSeconds, verification};
-use crate::cluster_records::objects::{decode_hex, encode_hex};
+use crate::hex::{decode_hex, encode_hex};
 
 /// The identity of the cluster: `/var/lib/kubeboot/cluster.json`. It holds only public halves of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

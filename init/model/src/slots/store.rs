@@ -10,7 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::cluster_records::objects::encode_hex;
+use crate::hex::encode_hex;
 use crate::slots::Slots;
 
 /// The format that this version writes, and the only one that it reads.

@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 
-use crate::cluster_records::objects::encode_hex;
+use crate::hex::encode_hex;
 use crate::token::*;
 
 fn expect_parse_error(text: &str) -> TokenError {

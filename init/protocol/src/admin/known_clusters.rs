@@ -4,7 +4,7 @@
 //! kubeboot never trusts a cluster just because it answered first: a control plane proves its identity only to a
 //! client that names the cluster's fingerprint. So the user gives the fingerprint once, and this file remembers it.
 
-use model::cluster_records::objects::{decode_hex, encode_hex};
+use model::hex::{decode_hex, encode_hex};
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 

@@ -4,8 +4,9 @@
 use aws_lc_rs::digest;
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{
-    ConfigMapData, KIND_LABEL, NAMESPACE, encode_hex, format_time, read_resource_version, set_resource_version,
+    ConfigMapData, KIND_LABEL, NAMESPACE, format_time, read_resource_version, set_resource_version,
 };
+use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

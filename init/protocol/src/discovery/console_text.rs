@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use model::cluster_records::objects::encode_hex;
 use model::console_text::ErrorReport;
+use model::hex::encode_hex;
 
 use crate::discovery::{ClusterId, DiscoveredControlPlanes, GROUP_IPV4, GROUP_IPV6, PORT};
 

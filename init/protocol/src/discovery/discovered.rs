@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use model::cluster_records::objects::encode_hex;
+use model::hex::encode_hex;
 
 use crate::discovery::{ClusterId, DiscoveryAnswer};
 use crate::enrolment::join_attempt::ServerAddress;

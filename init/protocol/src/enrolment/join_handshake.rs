@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use model::certificates::{Sign, UnixSeconds, profile, signing_request, verification};
-use model::cluster_records::objects;
 use model::codec::SIGNATURE_LENGTH;
+use model::hex::decode_hex;
 use model::plan::record::ClusterRecord;
 use model::release::ReleaseVersion;
 use model::token::{JoinToken, NodeRole, SECRET_LENGTH, Token, compute_fingerprint};
@@ -216,7 +216,7 @@ impl<'a> JoinHandshake<'a> {
         }
         self.check_certificates(now, &grant).map_err(HandshakeError::InvalidGrant)?;
         if let Some(statement) = &grant.statement {
-            let cluster_id = objects::decode_hex(&server.cluster.id).unwrap_or_default();
+            let cluster_id = decode_hex(&server.cluster.id).unwrap_or_default();
             statement
                 .verify(&cluster_id, &server.cluster.identity_public_key(), now)
                 .map_err(|error| HandshakeError::InvalidGrant(error.to_string()))?;

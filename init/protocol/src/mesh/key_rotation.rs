@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{self, KIND_LABEL, NAMESPACE};
+use model::hex::{decode_hex, encode_hex};
 use serde_json::{Value, json};
 
 use crate::mesh::announcement::NodeId;
@@ -88,7 +89,7 @@ pub fn plan_rotation(
 impl KeyRotation {
     /// Returns the ConfigMap.
     pub fn to_config_map(&self) -> Value {
-        let removals: Vec<String> = self.handled_removals.iter().map(|id| objects::encode_hex(&id.0)).collect();
+        let removals: Vec<String> = self.handled_removals.iter().map(|id| encode_hex(&id.0)).collect();
         let mut object = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -120,7 +121,7 @@ impl KeyRotation {
             "" => None,
             at => Some(at.parse().map_err(|_| damaged("claimed"))?),
         };
-        let removed = text("removed")?.split_whitespace().map(|id| objects::decode_hex(id).map(NodeId));
+        let removed = text("removed")?.split_whitespace().map(|id| decode_hex(id).map(NodeId));
         Ok(KeyRotation {
             epoch: text("epoch")?.parse().map_err(|_| damaged("epoch"))?,
             claimed_at,

@@ -195,7 +195,7 @@ impl KeyRing {
 
 #[cfg(test)]
 mod tests {
-    use model::cluster_records::objects::encode_hex;
+    use model::hex::encode_hex;
 
     use crate::mesh::envelope::{PacketHeader, Sealer};
     use crate::mesh::keys::*;

@@ -1,6 +1,6 @@
 //! The mesh as one node sees it, for `kubeboot members`.
 
-use model::cluster_records::objects::encode_hex;
+use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::announcement::NodeHandle;

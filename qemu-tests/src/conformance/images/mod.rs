@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use image_builder::cache::{Cache, CacheKey, EntryCheck, encode_hex};
+use image_builder::cache::{Cache, CacheKey, EntryCheck};
 use image_builder::command::capture_output;
 use image_builder::components::{ComponentSource, Components, collect_components, find_kubernetes_sources};
 use image_builder::oci::create_descriptor;
 use image_builder::release::build_pause;
 use image_builder::tools_tree::run_debootstrap;
 use layer::LayerBuilder;
+use model::hex::encode_hex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 

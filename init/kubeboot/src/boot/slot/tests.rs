@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use model::cluster_records::objects::encode_hex;
+use model::hex::encode_hex;
 use model::release::sample;
 use model::slots::{SlotContent, SlotState, Slots};
 use sha2::{Digest as _, Sha256};

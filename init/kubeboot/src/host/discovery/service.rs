@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use model::cluster_records::objects;
+use model::hex::decode_hex;
 use model::paths;
 use model::token::compute_fingerprint;
 use protocol::discovery::{
@@ -62,7 +62,7 @@ impl DuplicateClusterWarning {
 /// # Errors
 /// The cluster's id is damaged, or the thread can't be started.
 pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, HostError> {
-    let cluster_id = objects::decode_hex(&this_node.cluster.id);
+    let cluster_id = decode_hex(&this_node.cluster.id);
     let cluster_id = cluster_id
         .ok_or_else(|| HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD)))?;
     let address = this_node.node.address;

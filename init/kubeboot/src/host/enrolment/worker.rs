@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use model::certificates::Sign as _;
 use model::certificates::statement::NodeStatement;
-use model::cluster_records::objects::decode_hex;
+use model::hex::decode_hex;
 use model::paths;
 use model::release::ReleaseVersion;
 use model::settings::Cidr;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use model::certificates::profile::build_node_specs;
 use model::certificates::{Sign as _, UnixSeconds};
-use model::cluster_records::objects;
 use model::console_text::{self, ErrorReport};
+use model::hex::decode_hex;
 use model::paths;
 use model::plan::record::{ApiEndpoints, NodeIdentity};
 use model::release::ReleaseVersion;
@@ -207,7 +207,7 @@ impl EnrolmentClient {
             };
         // A node knows its cluster, so answers of other clusters don't matter.
         if let Credential::NodeKey(cluster) = &self.credential
-            && let Some(cluster_id) = objects::decode_hex(&cluster.id)
+            && let Some(cluster_id) = decode_hex(&cluster.id)
         {
             discovered.retain_clusters(|cluster| *cluster == cluster_id);
         }

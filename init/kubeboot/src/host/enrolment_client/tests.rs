@@ -5,6 +5,7 @@ use std::thread::JoinHandle;
 
 use model::certificates::verification;
 use model::console_text::ColorMode;
+use model::hex::decode_hex;
 use model::settings::{Role, Settings};
 use model::token::{JoinToken, NodeRole, SECRET_LENGTH, Seed};
 use protocol::discovery::DiscoveryAnswer;
@@ -192,7 +193,7 @@ fn node_discovers_only_control_planes_of_its_own_cluster() {
     let (host, server) = start_server(&[ServerBehavior::Serves, ServerBehavior::Serves]);
     let granted = create_client(&root, Credential::Token(create_token()), vec![host.clone()]).enrol_once();
     let cluster = granted.unwrap_or_else(|report| panic!("{report:?}")).enrolled.cluster;
-    let [id, ..] = objects::decode_hex(&cluster.id).unwrap();
+    let [id, ..] = decode_hex(&cluster.id).unwrap();
     let own = ServerAddress { host: "192.0.2.21".into(), port: 7440 };
     let discover = fake_discovery(vec![vec![(id, own), (id, host), (id ^ 1, find_closed_port())]]);
     let returning =

@@ -10,6 +10,7 @@ use std::time::Duration;
 use model::certificates::statement::NodeStatement;
 use model::certificates::{Sign as _, UnixSeconds};
 use model::cluster_records::NodeRecord;
+use model::hex::encode_hex;
 use model::paths;
 use model::token::NodeRole;
 use protocol::mesh::envelope::MAX_PACKET;
@@ -421,7 +422,7 @@ fn compute_record_check_delay(admins: Option<&KnownAdmins>, unix_now: UnixSecond
 }
 
 fn format_node_id(id: &NodeId) -> String {
-    model::cluster_records::objects::encode_hex(&id.0)
+    encode_hex(&id.0)
 }
 
 #[cfg(test)]

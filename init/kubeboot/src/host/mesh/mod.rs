@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use model::hex::decode_hex;
 use model::paths;
 use model::plan::record::ApiEndpoints;
 use protocol::mesh::PORT;
@@ -61,7 +62,7 @@ impl DriverConfig {
     /// # Errors
     /// The cluster record contains an invalid id.
     pub fn for_node(root: &SystemRoot, this_node: &ThisNode) -> Result<Self, HostError> {
-        let cluster_id = model::cluster_records::objects::decode_hex(&this_node.cluster.id);
+        let cluster_id = decode_hex(&this_node.cluster.id);
         Ok(DriverConfig {
             root: root.clone(),
             cluster_id: cluster_id.ok_or_else(|| {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use model::certificates::Sign as _;
 use model::certificates::statement::NodeStatement;
 use model::cluster_records::{NodeRecord, objects};
+use model::hex::encode_hex;
 use model::token::NodeRole;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::objects::AdminObject;
@@ -331,7 +332,7 @@ fn removal_seen_by_two_control_planes_makes_one_new_key() {
 
     let objects = InMemoryConfigMaps::new();
     let metadata = |name: String| json!({"name": name, "labels": {objects::KIND_LABEL: objects::REMOVAL_KIND}});
-    let name = format!("removed-{}", objects::encode_hex(&removed.node_id().0));
+    let name = format!("removed-{}", encode_hex(&removed.node_id().0));
     for name in [name, "removed-by-hand".to_owned()] {
         objects.send_request(&ApiRequest::Create(json!({"metadata": metadata(name)}))).unwrap();
     }

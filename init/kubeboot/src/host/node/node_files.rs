@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::certificates::expiry::CertificateStatus;
 use model::certificates::{AdminKey, CertificateAuthority, UnixSeconds, admin};
-use model::cluster_records::objects::encode_hex;
+use model::hex::encode_hex;
 use model::kubernetes::{self, RenderContext, RenderedFile, static_pods};
 use model::paths;
 use model::plan::{self, ControlPlaneSpec, ObservedFiles, PlanStep};

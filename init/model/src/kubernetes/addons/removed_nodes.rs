@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::certificates::profile::NODE_UID_PREFIX;
 use crate::certificates::{DAY, UnixSeconds};
-use crate::cluster_records::objects::{self, encode_hex};
+use crate::cluster_records::objects;
+use crate::hex::encode_hex;
 use crate::kubernetes::addons::admission;
 
 /// Name of the policy and its binding.

@@ -4,8 +4,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::certificates::UnixSeconds;
 use model::certificates::statement::NodeStatement;
-use model::cluster_records::objects::decode_hex;
 use model::codec::{DecodeError, Decoder, Encoder, KEY_LENGTH, SIGNATURE_LENGTH, encode_role};
+use model::hex::decode_hex;
 use model::plan::record::ClusterRecord;
 use model::token::NodeRole;
 

@@ -2,7 +2,7 @@
 //! protection behind it.
 
 use aws_lc_rs::digest;
-use model::cluster_records::objects::encode_hex;
+use model::hex::encode_hex;
 use model::token::{NodeRole, SECRET_LENGTH};
 use proptest::prelude::*;
 

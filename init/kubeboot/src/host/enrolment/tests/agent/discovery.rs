@@ -2,6 +2,7 @@
 
 use std::net::UdpSocket;
 
+use model::hex::decode_hex;
 use protocol::discovery::{DiscoveryAnswer, DiscoveryKey, DiscoveryQuery, GROUP_IPV4, MESSAGE_LENGTH, PORT};
 use protocol::enrolment::PORT as ENROLMENT_PORT;
 
@@ -44,7 +45,7 @@ pub(super) fn check_each_query_is_answered_once(machine: &ControlPlaneMachine) {
     let client = QuerySocket::new();
     let answer = client.expect_answer(&key);
     assert_eq!(answer.address, (network::MACHINE_ADDRESS, ENROLMENT_PORT).into());
-    assert_eq!(model::cluster_records::objects::decode_hex(&machine.this_node.cluster.id), Some(answer.cluster_id));
+    assert_eq!(decode_hex(&machine.this_node.cluster.id), Some(answer.cluster_id));
 
     let query = DiscoveryQuery::new(&key, random::generate_bytes()).message();
     client.send(&query);
