@@ -188,7 +188,7 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
             true
         }
         Err(error) => {
-            let kept = save_failure(&folder, start.elapsed())
+            let kept = save_logs(&folder, start.elapsed())
                 .map_or_else(|error| format!("no logs could be saved: {error:#}"), |kept| kept.display().to_string());
             let backend_option =
                 if lab.backends.len() == 1 { format!("--backend {} ", backend.name()) } else { String::new() };
@@ -205,8 +205,8 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
     passed
 }
 
-/// Saves what can explain a failure: logs, reports, timelines, and the journal as far as it was written to disk.
-fn save_failure(folder: &Path, duration: Duration) -> Result<PathBuf> {
+/// Saves what can explain a result: logs, reports, timelines, and the journal as far as it was written to disk.
+pub fn save_logs(folder: &Path, duration: Duration) -> Result<PathBuf> {
     let failures = Cache::open()?.root().join("failures");
     let name = folder.file_name().context("the scenario's directory has no name")?.to_string_lossy().into_owned();
     let kept = failures.join(&name);

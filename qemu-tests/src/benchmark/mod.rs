@@ -17,6 +17,7 @@ use crate::disk::{self, MountedVar};
 use crate::kubectl::{Kubectl, check_readyz};
 use crate::lab::Lab;
 use crate::machine::{Backend, Machine};
+use crate::runner;
 use crate::scenario::{ONE_MACHINE, READY_TIMEOUT, TestEnvironment, stop_machine};
 use crate::wait::{PollOutcome, wait_until};
 
@@ -38,6 +39,10 @@ pub fn measure_boots(lab: &Lab, backend: &dyn Backend, seed: u64) -> Result<()> 
     println!("boot to Ready, and the baseline, in seconds on {}", backend.name());
     for pair in 1..=MEASURED_PAIRS {
         boots.push(measure_founder_boot(&mut env).context("a founder's first boot")?);
+        if pair == 1 {
+            let logs = runner::save_logs(&env.folder, Duration::from_secs_f64(boots[0]))?;
+            println!("timeline and journal of the first boot: {}", logs.display());
+        }
         baselines.push(baseline.measure_boot(&mut env).context("the baseline")?);
         println!("pair {pair}: {:6.1} {:6.1}", boots[pair - 1], baselines[pair - 1]);
     }
