@@ -122,15 +122,8 @@ impl<'a> Agent<'a> {
         self.start_discovery();
         let mut watch = ClockWatch::new(clock::unix_seconds(), clock::monotonic());
         self.await_etcd_vote(&mut watch, events)?;
-        let waited = self.await_api_server(&mut watch, events);
-        if waited && self.this_node.is_control_plane() {
-            // The kubelet has retried in vain while the API server started, at intervals that grow up to a minute. A
-            // new process connects at once. Pods survive the restart.
-            if let Err(error) = systemd::restart_unit_if_running("kubelet.service") {
-                warn!("the kubelet was not restarted: {error}. It connects to the API server within a minute");
-            }
-        }
-        self.await_node_ready();
+        let has_pod_cidr = self.await_api_server(&mut watch, events);
+        self.await_node_ready(has_pod_cidr);
         systemd::notify_ready("the node's other services start");
         self.start_deferred_pods()?;
         self.run_loop(watch, events)

@@ -153,15 +153,32 @@ impl Agent<'_> {
         self.maintain_mesh();
     }
 
-    /// Waits until the API server is ready. Returns whether it had to wait, as at each boot of a control plane.
+    /// Waits until the API server is ready. A new cluster's API server serves requests for several seconds before that,
+    /// while it creates its roles, and the founder's node becomes Ready meanwhile. Returns whether the node's pod CIDR
+    /// is taken care of.
     pub(super) fn await_api_server(&mut self, watch: &mut ClockWatch, events: &mut EventWriter) -> bool {
         systemd::notify_status("waiting for the API server");
         let mut backoff = wait::Backoff::new(MIN_RETRY_PAUSE, MAX_STARTUP_RETRY_PAUSE);
-        let mut waited = false;
+        // In a cluster that this machine joined, the controller-manager assigns the pod CIDR.
+        let mut has_pod_cidr = self.this_node.settings.role != Some(Role::Init);
+        let is_new_cluster = !has_pod_cidr && !files::exists(&self.root.path(paths::WAS_READY));
+        let (mut is_kubelet_backing_off, mut has_answered) = (false, false);
         let mut next_renewal = clock::monotonic() + FIRST_RENEWAL_DELAY;
         let mut next_removal_check = next_renewal;
-        while !matches!(self.api().get_text("/readyz"), Ok((200, _))) {
-            waited = true;
+        loop {
+            match self.api().get_text("/readyz") {
+                Ok((200, _)) => break,
+                Ok(_) if is_new_cluster => {
+                    has_answered = true;
+                    if std::mem::take(&mut is_kubelet_backing_off) {
+                        restart_kubelet();
+                    }
+                    // `await_node_ready` tries again, and reports errors.
+                    has_pod_cidr = has_pod_cidr || self.assign_pod_cidr().unwrap_or(false);
+                }
+                // A slow API server must not cause one restart after another.
+                _ => is_kubelet_backing_off = self.this_node.is_control_plane() && !has_answered,
+            }
             self.work_while_waiting(watch, &mut next_renewal, events);
             self.look_up_endpoints();
             if clock::monotonic() >= next_removal_check {
@@ -172,7 +189,14 @@ impl Agent<'_> {
             backoff.pause();
         }
         self.api_silent_since = None;
-        waited
+        if is_kubelet_backing_off {
+            restart_kubelet();
+        }
+        has_pod_cidr
+    }
+
+    fn assign_pod_cidr(&self) -> Result<bool, ApiError> {
+        reconcile::assign_first_node_cidr(&self.api(), &self.this_node.node.name, &self.this_node.settings)
     }
 
     /// Starts the static pods that had to wait for the API server. If the machine was switched off, their
@@ -193,24 +217,29 @@ impl Agent<'_> {
     /// Waits a limited time until the node is Ready, because other services would take processor time that the
     /// kubelet needs for it. The only node of a new cluster also gets its pod CIDR here, long before the
     /// controller-manager could assign it. If that fails, the controller-manager assigns it later.
-    pub(super) fn await_node_ready(&self) {
+    pub(super) fn await_node_ready(&self, mut has_pod_cidr: bool) {
         systemd::notify_status("waiting for the node to be Ready");
         let node = &self.this_node.node.name;
         let boot_id = health_checks::read_boot_id(self.root);
-        // In a cluster that this machine joined, the controller-manager already runs.
-        let mut has_pod_cidr = self.this_node.settings.role != Some(Role::Init);
         let ready = wait::wait_until("the node to be Ready", NODE_READY_TIMEOUT, MIN_RETRY_PAUSE, || {
             systemd::notify_watchdog();
             let to_message = |error: ApiError| error.to_string();
             if !has_pod_cidr {
-                has_pod_cidr = reconcile::assign_first_node_cidr(&self.api(), node, &self.this_node.settings)
-                    .map_err(to_message)?;
+                has_pod_cidr = self.assign_pod_cidr().map_err(to_message)?;
             }
             reconcile::check_node_ready(&self.api(), node, &boot_id).map_err(to_message)?
         });
         if let Err(timeout) = ready {
             warn!("{timeout}. Everything else starts now");
         }
+    }
+}
+
+/// The kubelet has retried in vain while the API server started, at intervals that grow up to a minute. A new process
+/// connects at once. Pods survive the restart.
+fn restart_kubelet() {
+    if let Err(error) = systemd::restart_unit_if_running("kubelet.service") {
+        warn!("the kubelet was not restarted: {error}. It connects to the API server within a minute");
     }
 }
 
