@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use crate::kubectl::Kubectl;
 use crate::scenarios::workload::run_on_node;
 
-/// Limit for an agent's resident memory, in kB. Measured: 10,000.
+/// Limit for an agent's resident memory, in kB. `docs/performance.md` has the measurements.
 const MAX_AGENT_MEMORY_KB: u64 = 16_000;
-/// Limit for an idle agent's use of one processor on a busy host, in percent. Measured: 0.05 to 0.34.
+/// Limit for an idle agent's use of one processor on a busy host, in percent.
 const MAX_AGENT_CPU_PERCENT: f64 = 2.0;
 
 /// The processor time that an agent has used so far, and its machine's uptime at that moment.
