@@ -34,8 +34,9 @@ const JSON: &str = "application/json";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for the TCP and TLS handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How many unused connections stay open, and for how long. A burst of joining machines opens many.
-const MAX_IDLE_CONNECTIONS: usize = 3;
+/// How many unused connections stay open, and for how long. Each machine that joins needs one for a dozen requests. With
+/// a smaller pool, most requests of a burst would cost a TLS handshake.
+const MAX_IDLE_CONNECTIONS: usize = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Largest response that is read, in bytes.
 const MAX_RESPONSE_SIZE: u64 = 32 << 20;
