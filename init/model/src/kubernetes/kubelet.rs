@@ -111,6 +111,9 @@ fn build_config(context: &RenderContext<'_>) -> Value {
         "rotateCertificates": false,
         "seccompDefault": true,
         "podPidsLimit": 4096,
+        // One large image, or a registry that does not answer, must not hold up the pulls of all other pods.
+        "serializeImagePulls": false,
+        "maxParallelImagePulls": 4,
         "streamingConnectionIdleTimeout": "4h0m0s",
         "failSwapOn": true,
         // kube-proxy and flannel use nftables, so there are no iptables rules to maintain.
