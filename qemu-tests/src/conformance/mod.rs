@@ -23,7 +23,7 @@ use crate::scenario::{ONE_MACHINE, READY_TIMEOUT, ReadyMachine, Requirements, Te
 use crate::scenarios::join::{ClusterTokens, FOUNDER, WORKER, await_node_ready, build_founder_spec, build_worker_spec};
 
 mod images;
-mod outage_monitor;
+pub(crate) mod outage_monitor;
 pub mod sample;
 mod suite;
 
@@ -60,6 +60,9 @@ const TEST_TIMEOUTS: [Duration; 2] = [Duration::from_secs(4 * 60 * 60), Duration
 /// time limits.
 const TESTS_PER_PROCESSOR: usize = 2;
 
+/// The tests that run one at a time. Some of them need two nodes without a taint.
+const EXCLUSIVE_TESTS: &str = "Serial || Disruptive || sig-architecture";
+
 /// Runs the group's conformance tests, or only those whose name contains one of `names`. Prints the failed
 /// tests and the counts, and returns whether all passed.
 ///
@@ -86,15 +89,16 @@ pub fn run_conformance_tests(lab: &Lab, group: ConformanceGroup, names: &[String
     let monitor = OutageMonitor::start(founder.machine.api_endpoint());
     let mut outcome = suite.run(&TestSelection {
         name: "shared",
-        label_filter: format!("{} && !Serial && !Disruptive", group.label_filter()),
+        label_filter: format!("{} && !({EXCLUSIVE_TESTS})", group.label_filter()),
         names: &names,
         processes: processors * TESTS_PER_PROCESSOR + 1,
         timeout: TEST_TIMEOUTS[0],
     })?;
     outcome.print("tests that share the cluster");
+    founder.kubectl.run(&["taint", "node", FOUNDER, "node-role.kubernetes.io/control-plane-"])?;
     let exclusive = suite.run(&TestSelection {
         name: "exclusive",
-        label_filter: format!("{} && (Serial || Disruptive)", group.label_filter()),
+        label_filter: format!("{} && ({EXCLUSIVE_TESTS})", group.label_filter()),
         names: &names,
         processes: 1,
         timeout: TEST_TIMEOUTS[1],
@@ -111,8 +115,8 @@ pub fn run_conformance_tests(lab: &Lab, group: ConformanceGroup, names: &[String
     Ok(outcome.all_passed())
 }
 
-/// Starts a founder and a worker that pull images from a registry mirror. A taint keeps the tests' pods on the
-/// worker, so that the founder's processor is free for the API server.
+/// Starts a founder and a worker that pull images from a registry mirror. A taint keeps the parallel tests' pods
+/// on the worker, so that the founder's processor is free for the API server.
 fn start_cluster(env: &mut TestEnvironment, mirror: &str) -> Result<(ReadyMachine, Box<dyn Machine>)> {
     let tokens = ClusterTokens::new(env);
     let volume = env.create_image_volume()?;
