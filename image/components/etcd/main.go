@@ -1,19 +1,35 @@
-// Command etcd is the etcd server, and its client when it is called etcdctl (a hard link): they share most of their
-// code, so one binary is a third smaller than two.
+// Command etcd is the etcd server, and etcdctl or etcdutl when it is called by these names (hard links). They share
+// most of their code, so one binary is half as large as three.
 package main
 
 import (
 	"os"
 	"path/filepath"
 
+	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/etcdctl/v3/ctlv3"
+	"go.etcd.io/etcd/etcdutl/v3/etcdutl"
 	"go.etcd.io/etcd/server/v3/etcdmain"
 )
 
 func main() {
-	if filepath.Base(os.Args[0]) == "etcdctl" {
+	switch filepath.Base(os.Args[0]) {
+	case "etcdctl":
 		ctlv3.MustStart()
-		return
+	case "etcdutl":
+		runEtcdutl()
+	default:
+		etcdmain.Main(os.Args)
 	}
-	etcdmain.Main(os.Args)
+}
+
+// runEtcdutl offers the commands for snapshots. Upstream defines the root command in a main package, which can't be
+// imported.
+func runEtcdutl() {
+	command := &cobra.Command{Use: "etcdutl", Short: "Examines and restores snapshots of etcd"}
+	command.PersistentFlags().StringVarP(&etcdutl.OutputFormat, "write-out", "w", "simple", "output format")
+	command.AddCommand(etcdutl.NewSnapshotCommand(), etcdutl.NewVersionCommand())
+	if command.Execute() != nil {
+		os.Exit(1)
+	}
 }

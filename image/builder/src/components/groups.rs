@@ -134,7 +134,7 @@ pub const COMPONENT_GROUPS: &[ComponentGroup] = &[
     ComponentGroup {
         name: "etcd",
         module: "go.etcd.io/etcd/server/v3",
-        programs: &[define_program("etcd", ".", &["etcdctl"])],
+        programs: &[define_program("etcd", ".", &["etcdctl", "etcdutl"])],
         tags: &["grpcnotrace"],
         cgo_packages: None,
         version_variable: None,
@@ -202,5 +202,14 @@ pub const COMPONENT_GROUPS: &[ComponentGroup] = &[
         cgo_packages: None,
         version_variable: Some("github.com/flannel-io/flannel/pkg/version.Version"),
         version_command: ("flanneld", &["--version"]),
+    },
+    ComponentGroup {
+        name: "age",
+        module: "filippo.io/age",
+        programs: &[define_program("age", "filippo.io/age/cmd/age", &[])],
+        tags: &[],
+        cgo_packages: None,
+        version_variable: Some("main.Version"),
+        version_command: ("age", &["--version"]),
     },
 ];
