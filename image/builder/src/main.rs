@@ -19,6 +19,7 @@ use image_builder::release::{ReleaseInputs, build_release, render_size_table};
 use image_builder::signing_keys::SigningKeyName;
 use image_builder::tools_tree::{self, ToolsTree};
 use model::release::ReleaseVersion;
+use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
 
 /// Builds kubeboot's components, signed releases and disk images, and boots them.
@@ -78,9 +79,15 @@ struct ReleaseArgs {
     /// Lowest release that can be upgraded to this one [default: the first one of the previous minor version]
     #[arg(long, value_name = "VERSION")]
     upgradable_from: Option<ReleaseVersion>,
-    /// Lowest release that may follow this one [default: the first one of its minor version]
+    /// Lowest release that may follow this one as a factory release [default: the first one of its minor version]
     #[arg(long, value_name = "VERSION")]
     lowest_allowed: Option<ReleaseVersion>,
+    /// Machines must reboot to swap to this release, or away from it
+    #[arg(long)]
+    needs_reboot: bool,
+    /// A signing key that machines never trust again once they have committed this release; may be given several times
+    #[arg(long = "revoke-key", value_name = "ID", value_parser = |text: &str| KeyId::try_from(text.to_owned()))]
+    revoked_keys: Vec<KeyId>,
     /// Development key that signs the release
     #[arg(long, value_enum, default_value = "a")]
     key: SigningKeyName,
@@ -143,8 +150,26 @@ impl From<SourceArgs> for ComponentSource {
 
 impl From<ReleaseArgs> for ReleaseInputs {
     fn from(args: ReleaseArgs) -> Self {
-        let ReleaseArgs { source, build, expires, upgradable_from, lowest_allowed, key: signing_key } = args;
-        Self { source: source.into(), build, expires, upgradable_from, lowest_allowed, signing_key }
+        let ReleaseArgs {
+            source,
+            build,
+            expires,
+            upgradable_from,
+            lowest_allowed,
+            needs_reboot,
+            revoked_keys,
+            key: signing_key,
+        } = args;
+        Self {
+            source: source.into(),
+            build,
+            expires,
+            upgradable_from,
+            lowest_allowed,
+            needs_reboot,
+            revoked_keys,
+            signing_key,
+        }
     }
 }
 

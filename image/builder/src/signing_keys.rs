@@ -43,6 +43,7 @@ impl SigningKeyStore {
                 store.generate(name)?;
             }
         }
+        fs::write(store.0.join("release.pub"), store.public_keys()?).context("Cannot write the public keys")?;
         Ok(store)
     }
 

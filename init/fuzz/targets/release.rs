@@ -1,5 +1,6 @@
 #![no_main]
-//! Fuzzes the trailer, manifest, signature and key file of a release. The first byte selects the parser.
+//! Fuzzes the trailer, manifest, signature and key file of a release, and the slot table.
+//! The first byte selects the parser.
 
 use std::io::Cursor;
 
@@ -16,6 +17,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         0 => assert!(read_release(&mut Cursor::new(data), &keys).is_err(), "a release that nobody signed"),
         1 => {
             if let Ok(manifest) = ReleaseManifest::parse(data) {
+                let _ = model::release::verity::BlockVerifier::new(&manifest.verity, data);
                 let encoded = manifest.to_bytes().expect("a manifest is plain data");
                 assert_eq!(ReleaseManifest::parse(&encoded).as_ref().ok(), Some(&manifest));
             }
@@ -24,6 +26,8 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         _ => {
             let _ = ReleaseKeys::parse(&text);
             let _ = Trailer::parse(data, 1 << 40);
+            let _ = model::release::ReleaseTail { offset: 4096, bytes: data.to_vec() }.parse_unverified_manifest();
+            let _ = model::slots::parse_slots(data);
         }
     }
 });

@@ -68,6 +68,7 @@ fn documented_boot_errors_exist_in_the_sources() {
         "kubeboot/src/boot/reporter.rs",
         "kubeboot/src/boot/initrd/mod.rs",
         "kubeboot/src/boot/reset.rs",
+        "kubeboot/src/boot/restore.rs",
         "kubeboot/src/cli/init.rs",
         "protocol/src/discovery/console_text.rs",
         "model/src/disk/var_error.rs",

@@ -15,6 +15,7 @@ const EXCEPTIONS: &[&str] = &[
     "image/builder/tests/layout.rs",
     "init/kubeboot/benches/balancer.rs",
     "init/kubeboot/benches/bootstrap.rs",
+    "init/kubeboot/benches/staging.rs",
     "init/kubeboot/src/host/mod.rs",
     "init/kubeboot/tests/balancer.rs",
     "init/kubeboot/tests/documents.rs",

@@ -26,3 +26,4 @@ pub mod sources;
 pub mod ssh;
 pub mod timeline;
 pub mod token;
+pub mod upgrade;

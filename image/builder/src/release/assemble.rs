@@ -176,8 +176,8 @@ pub fn describe_mkfs() -> Result<String> {
 pub fn assemble_twice(tree: &ReleaseTree, folder: &Path, created: Timestamp) -> Result<UnsignedRelease> {
     let paths = [folder.join("first"), folder.join("second")];
     let images = std::thread::scope(|scope| {
-        let second = scope.spawn(|| build_erofs_image(tree, &paths[1], created));
-        let first = build_erofs_image(tree, &paths[0], created)?;
+        let second = scope.spawn(|| build_erofs_image(tree, &paths[1], created, MKFS_OPTIONS[0]));
+        let first = build_erofs_image(tree, &paths[0], created, MKFS_OPTIONS[0])?;
         let second = second.join().map_err(|_| anyhow::anyhow!("the second assembly panicked"))??;
         anyhow::Ok([first, second])
     })?;
@@ -191,13 +191,25 @@ pub fn assemble_twice(tree: &ReleaseTree, folder: &Path, created: Timestamp) -> 
     pad_and_hash_image(image, sha256.parse()?)
 }
 
+/// Builds one image, with a faster and weaker compression.
+pub fn assemble_quickly(tree: &ReleaseTree, path: &Path, created: Timestamp) -> Result<UnsignedRelease> {
+    let image = build_erofs_image(tree, path, created, "-zlz4")?;
+    let sha256 = hash_file(&image)?.parse()?;
+    pad_and_hash_image(image, sha256)
+}
+
 /// Writes a copy of the tree and builds its image.
-fn build_erofs_image(tree: &ReleaseTree, path: &Path, created: Timestamp) -> Result<PathBuf> {
+fn build_erofs_image(tree: &ReleaseTree, path: &Path, created: Timestamp, compression: &str) -> Result<PathBuf> {
     let folder = path.with_extension("tree");
     fs::create_dir(&folder).with_context(|| format!("Cannot create {}", folder.display()))?;
     tree.write(&folder)?;
     let mut mkfs = Command::new("mkfs.erofs");
-    mkfs.args(MKFS_OPTIONS).arg(FILE_SYSTEM_UUID).arg(format!("-T{}", created.unix())).arg(path).arg(&folder);
+    mkfs.arg(compression)
+        .args(&MKFS_OPTIONS[1..])
+        .arg(FILE_SYSTEM_UUID)
+        .arg(format!("-T{}", created.unix()))
+        .arg(path)
+        .arg(&folder);
     command::run_command(&mut mkfs, "create the erofs image")?;
     fs::remove_dir_all(&folder).with_context(|| format!("Cannot remove {}", folder.display()))?;
     Ok(path.to_path_buf())
@@ -276,6 +288,8 @@ mod tests {
 
     fn build_manifest(assembled: &UnsignedRelease) -> ReleaseManifest {
         ReleaseManifest {
+            needs_reboot: false,
+            revoked_keys: Vec::new(),
             format: FORMAT,
             kubernetes: "1.37.2".into(),
             build: 1,
@@ -315,7 +329,10 @@ mod tests {
         let trusted = ReleaseKeys::parse(&keys.public_keys().unwrap()).unwrap();
         let envelope = read_release(&mut file, &trusted).unwrap();
         assert_eq!(envelope.manifest, manifest);
-        envelope.check_image(&mut file).unwrap();
+        let mut bytes = Vec::new();
+        file.rewind().and_then(|()| std::io::Read::read_to_end(&mut file, &mut bytes)).unwrap();
+        let (image, tree) = bytes.split_at(envelope.manifest.verity.hash_offset as usize);
+        verity::BlockVerifier::new(&envelope.manifest.verity, tree).unwrap().verify_blocks(0, image).unwrap();
 
         let out = folder.join("out");
         let mut fsck = Command::new("fsck.erofs");

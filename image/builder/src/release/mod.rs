@@ -5,12 +5,14 @@ mod assemble;
 mod pause;
 mod size_table;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use assemble::{ReleaseTree, UnsignedRelease};
 use model::release::manifest::{ErofsImage, FORMAT, OsLevelRange, ReleaseManifest, VerityParameters};
+use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
 use model::release::{ReleaseVersion, verity};
 pub use pause::build_pause;
@@ -23,7 +25,7 @@ use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 
 /// The OS interface levels that releases of this source tree run on. A change to `image/mkosi` raises them if it
 /// would affect an older release.
-pub const OS_LEVELS: OsLevelRange = OsLevelRange { min: 1, max: 1 };
+pub const OS_LEVELS: OsLevelRange = OsLevelRange { min: 2, max: 2 };
 
 /// How long after the date of its sources a release expires by default. Machines do not stage an expired release.
 const DEFAULT_LIFETIME_DAYS: u32 = 365;
@@ -48,6 +50,10 @@ pub struct ReleaseInputs {
     pub upgradable_from: Option<ReleaseVersion>,
     /// The lowest release that may follow this one. By default the first one of its minor version.
     pub lowest_allowed: Option<ReleaseVersion>,
+    /// Whether machines must reboot to swap to the release, or away from it.
+    pub needs_reboot: bool,
+    /// The signing keys that the release revokes.
+    pub revoked_keys: Vec<KeyId>,
     /// The key that signs the release.
     pub signing_key: SigningKeyName,
 }
@@ -60,6 +66,8 @@ impl Default for ReleaseInputs {
             expires: None,
             upgradable_from: None,
             lowest_allowed: None,
+            needs_reboot: false,
+            revoked_keys: Vec::new(),
             signing_key: SigningKeyName::A,
         }
     }
@@ -94,17 +102,46 @@ pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
     let name = format!("kubeboot-{}-{}.release", components.kubernetes.version, inputs.build);
     let folder = cache.get_or_create("releases", &key, EntryCheck::Content, |folder| {
         let assembled = assemble::assemble_twice(&tree, folder, components.kubernetes.released)?;
-        let manifest = build_manifest(&components, inputs, &assembled)?;
-        let bytes = manifest.to_bytes().context("Cannot write the manifest")?;
-        let signature = keys.sign(inputs.signing_key, &bytes, &format!("kubeboot release {}", manifest.version))?;
         let path = folder.join(&name);
-        assembled.finish(&path, &bytes, &signature)?;
+        sign_release(assembled, &components, inputs, &keys, &path)?;
         let length = fs::metadata(&path).with_context(|| format!("Cannot examine {}", path.display()))?.len();
         check_release_size(length, inputs.source.official_binaries.is_some())
     })?;
     let path = folder.join(name);
     let manifest = read_verified_manifest(&path, &keys)?;
     Ok(Release { path, manifest, file_sizes: tree.file_sizes()? })
+}
+
+/// Builds a release for a test at `path`, in seconds instead of a minute. `change_files` gets the source of each file by
+/// its path in the release, adds `bin/kubeboot`, and may replace programs with broken ones.
+///
+/// # Errors
+/// As for [`build_release`].
+pub fn build_test_release(
+    cache: &Cache,
+    inputs: &ReleaseInputs,
+    path: &Path,
+    change_files: impl FnOnce(&mut BTreeMap<String, PathBuf>),
+) -> Result<()> {
+    let mut components = collect_components(cache, &inputs.source)?;
+    change_files(&mut components.files);
+    let kubeboot = components.files.remove("bin/kubeboot").context("A release needs bin/kubeboot")?;
+    let tree = ReleaseTree::new(&components, kubeboot, pause::build_archive(cache, false)?);
+    let assembled = assemble::assemble_quickly(&tree, &path.with_extension("erofs"), components.kubernetes.released)?;
+    sign_release(assembled, &components, inputs, &SigningKeyStore::open(cache)?, path)
+}
+
+fn sign_release(
+    assembled: UnsignedRelease,
+    components: &Components,
+    inputs: &ReleaseInputs,
+    keys: &SigningKeyStore,
+    path: &Path,
+) -> Result<()> {
+    let manifest = build_manifest(components, inputs, &assembled)?;
+    let bytes = manifest.to_bytes().context("Cannot write the manifest")?;
+    let signature = keys.sign(inputs.signing_key, &bytes, &format!("kubeboot release {}", manifest.version))?;
+    assembled.finish(path, &bytes, &signature)
 }
 
 /// Returns an error if a release is too large. We cannot shrink official binaries, so they only have to fit into
@@ -143,9 +180,19 @@ fn compute_cache_key(
     tree: &ReleaseTree,
     keys: &SigningKeyStore,
 ) -> Result<CacheKey> {
-    let ReleaseInputs { source: _, build, expires, upgradable_from, lowest_allowed, signing_key: signer } = inputs;
+    let ReleaseInputs {
+        source: _,
+        build,
+        expires,
+        upgradable_from,
+        lowest_allowed,
+        needs_reboot,
+        revoked_keys,
+        signing_key: signer,
+    } = inputs;
     let mut key = CacheKey::builder("release 1")
         .input("inputs", format!("{build} {expires:?} {upgradable_from:?} {lowest_allowed:?} {signer:?} {OS_LEVELS:?}"))
+        .input("upgrade", format!("{needs_reboot} {revoked_keys:?}"))
         .input("kubernetes", format!("{:?}", components.kubernetes))
         .input("versions", format!("{:?}", components.versions))
         .input("keys", keys.public_keys()?)
@@ -190,6 +237,8 @@ fn build_manifest(
             hash_offset: assembled.data_blocks() * verity::BLOCK_SIZE as u64,
         },
         components: components.versions.clone(),
+        needs_reboot: inputs.needs_reboot,
+        revoked_keys: inputs.revoked_keys.clone(),
     };
     // Finds contradictions between the inputs before the manifest is signed.
     let bytes = manifest.to_bytes().context("Cannot write the manifest")?;

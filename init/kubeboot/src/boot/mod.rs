@@ -10,6 +10,7 @@ pub mod os_health;
 mod remote_files;
 mod reporter;
 mod reset;
+mod restore;
 pub mod slot;
 
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub use remote_files::download_remote_files;
 pub use reporter::{BootReporter, CommandError};
 
 use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::etcd::snapshots;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, os, sources};
 use crate::host::node::node_files;
@@ -78,6 +80,14 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     let mut context = BootContext::gather(root, reporter, &config, role, AddressWait::Boot)?;
     // Preflight found no error, so the boot may write to /var from here on.
     mount_kubernetes_directories(root)?;
+    if let Some(source) = settings.restore.as_ref().filter(|_| !config.is_node) {
+        restore::restore_cluster(root, reporter, source, context.node(), &config.pinned)?;
+        // The settings are the cluster's now, and pinned, so this happens once.
+        return set_up_node(root, reporter);
+    }
+    if snapshots::install_restored_data(root).context("install etcd's restored data").map_err(build_setup_error)? {
+        reporter.note("etcd starts from a restored snapshot, as the only member");
+    }
     let name = &context.node().name;
     if let Err(error) = os::set_host_name(name) {
         reporter.note(&format!("can't set the host name {name}: {error}"));
@@ -92,17 +102,11 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     }
     execute_plan(root, reporter, &mut context)?;
     render_kubernetes_files(root, reporter, &context)?;
-    save_effective_settings(root, context.settings())?;
+    save_effective_settings(root, context.settings(), context.mtu)?;
     let _ = files::remove_file(&root.path(paths::LAST_ERROR));
     start_unit(reporter, "kubeboot-node.target");
     reporter.emit(EventKind::Phase { name: "configured".into() });
-    match &context.goal {
-        BootGoal::Founder { spec, .. } => report_admins(root, reporter, spec),
-        BootGoal::JoinedNode(member) if member.role == NodeRole::ControlPlane => {
-            report_admins(root, reporter, &member.control_plane_spec());
-        }
-        BootGoal::JoinedNode(member) => joining::report_rejected_labels(reporter, member),
-    }
+    report_configuration(root, reporter, &context.goal);
     reporter.flush();
     // The cluster exists now, so this machine no longer needs the seed. Other machines join with tokens that are
     // created later.
@@ -111,6 +115,16 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     }
     systemd::notify_status("configured; the node's services are starting");
     Ok(Exit::Success)
+}
+
+fn report_configuration(root: &SystemRoot, reporter: &mut BootReporter, goal: &BootGoal) {
+    match goal {
+        BootGoal::Founder { spec, .. } => report_admins(root, reporter, spec),
+        BootGoal::JoinedNode(member) if member.role == NodeRole::ControlPlane => {
+            report_admins(root, reporter, &member.control_plane_spec());
+        }
+        BootGoal::JoinedNode(member) => joining::report_rejected_labels(reporter, member),
+    }
 }
 
 fn report_admins(root: &SystemRoot, reporter: &mut BootReporter, spec: &ControlPlaneSpec) {
@@ -289,12 +303,18 @@ fn read_cluster_record(root: &SystemRoot) -> Result<ClusterRecord, HostError> {
 
 /// Saves the settings for this boot's other commands (agent, health, status), which can't read every source. The log
 /// level is in a file of its own, because the balancer may not read the other settings.
-fn save_effective_settings(root: &SystemRoot, settings: &model::settings::Settings) -> Result<(), CommandError> {
+fn save_effective_settings(
+    root: &SystemRoot,
+    settings: &model::settings::Settings,
+    mtu: u32,
+) -> Result<(), CommandError> {
     let text = serde_json::to_vec_pretty(settings).map_err(build_setup_error)?;
     let environment = format!("{}={}\n", paths::LOG_LEVEL_VARIABLE, settings.log_level.join(","));
-    for (path, contents) in
-        [(paths::EFFECTIVE_SETTINGS, text.as_slice()), (paths::SERVICE_ENVIRONMENT, environment.as_bytes())]
-    {
+    for (path, contents) in [
+        (paths::UPLINK_MTU, mtu.to_string().as_bytes()),
+        (paths::EFFECTIVE_SETTINGS, text.as_slice()),
+        (paths::SERVICE_ENVIRONMENT, environment.as_bytes()),
+    ] {
         files::write_volatile(&root.path(path), contents, 0o600)
             .context(format!("write {path}"))
             .map_err(build_setup_error)?;

@@ -2,8 +2,10 @@
 //! through `host`.
 
 mod admin;
+mod backup;
 mod check;
 mod completion;
+mod etcd;
 mod init;
 mod issued_kubeconfig;
 mod join;
@@ -16,18 +18,21 @@ mod output;
 mod plan;
 mod preflight;
 mod prompt;
+mod release;
 mod reset;
+mod rollback;
 mod status;
 mod support_bundle;
 mod target;
 mod timeline;
 mod token;
+mod upgrade;
 mod user;
 mod version;
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use model::exit::Exit;
 use model::settings::redaction::redact_message;
@@ -35,6 +40,7 @@ use model::settings::redaction::redact_message;
 use crate::agent::{self, balancer};
 use crate::boot::{self, health, images, initrd, os_health, slot};
 use crate::host::log;
+use crate::upgrade::{probe, render};
 
 /// Turns a booted machine into a Kubernetes node, and swaps its signed releases.
 #[derive(Debug, Parser)]
@@ -88,7 +94,26 @@ enum Command {
     Reset(reset::Args),
     /// Show how long each phase of this boot took
     Timeline(timeline::Args),
-    /// Remove nodes from the cluster
+    /// Take a machine to another signed release, and back by itself if that fails
+    Upgrade(upgrade::Args),
+    /// Return a machine to its previous release, or end its upgrade
+    Rollback(rollback::Args),
+    /// List, inspect and verify releases
+    Release(release::Args),
+    /// Take, list and restore snapshots of etcd
+    Etcd(etcd::Args),
+    /// Save what a new machine needs to bring the cluster back, encrypted for the admins
+    Backup(backup::Args),
+    /// Lead this machine's upgrades and rollbacks
+    #[command(hide = true)]
+    Supervise(crate::upgrade::Args),
+    /// During a live swap: render the configuration of this release's programs
+    #[command(hide = true)]
+    Render(render::Args),
+    /// In a trial's probe pod: connect to Services, and report the results
+    #[command(hide = true)]
+    Probe(probe::Args),
+    /// Drain, reboot, shut down or remove a node
     Node(node::Args),
     /// Create, list, inspect and revoke tokens
     Token(token::Args),
@@ -119,7 +144,8 @@ enum Command {
 /// Returns whether a command, such as `token create`, can run on another machine, which `--node` names.
 fn supports_node_flag(command: &[&str]) -> bool {
     match command {
-        ["token", "generate" | "inspect"] => false,
+        ["token", "generate" | "inspect"] | ["release", "inspect"] => false,
+        ["upgrade" | "rollback" | "release" | "etcd" | "backup", ..] => true,
         [name, ..] => ["status", "members", "node", "token", "kubeconfig", "user", "admin", "logs", "support-bundle"]
             .contains(name),
         [] => true,
@@ -153,7 +179,7 @@ fn parse_arguments<T: Into<OsString> + Clone>(
     arguments: impl IntoIterator<Item = T>,
 ) -> Result<CommandLine, clap::Error> {
     let mut definition = build_command();
-    let matches = definition.try_get_matches_from_mut(arguments)?;
+    let matches = definition.try_get_matches_from_mut(arguments).map_err(correct_suggestion)?;
     let command_line = CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))?;
     let command = matches.subcommand().map(|(name, matches)| (name, matches.subcommand_name()));
     let path: Vec<&str> =
@@ -177,6 +203,17 @@ fn parse_arguments<T: Into<OsString> + Clone>(
         }
         _ => Ok(command_line),
     }
+}
+
+/// Points a guessed command to the real one. By spelling alone, clap would suggest `reset` for two of them.
+fn correct_suggestion(mut error: clap::Error) -> clap::Error {
+    let command = match error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).as_deref() {
+        Some(verb @ ("restore" | "snapshot")) => format!("etcd {verb}"),
+        Some(verb @ ("reboot" | "drain" | "shutdown")) => format!("node {verb}"),
+        _ => return error,
+    };
+    error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(command));
+    error
 }
 
 /// Returns the definition of the command line without the commands that only units run.
@@ -225,6 +262,7 @@ pub fn main() -> std::process::ExitCode {
         | Command::Images(_)
         | Command::Initrd(_)
         | Command::OsHealth(_)
+        | Command::Supervise(_)
         | Command::Slot(_) => log::start_service_log(),
         _ => log::start_command_log(),
     }
@@ -245,6 +283,14 @@ fn run_command(command: Command, target: &target::Target) -> Exit {
         Command::Members(args) => members::run(&args, target),
         Command::Reset(args) => reset::run(&args),
         Command::Timeline(args) => timeline::run(&args),
+        Command::Upgrade(args) => upgrade::run(&args, target),
+        Command::Rollback(args) => rollback::run(&args, target),
+        Command::Release(args) => release::run(&args, target),
+        Command::Etcd(args) => etcd::run(&args, target),
+        Command::Backup(args) => backup::run(&args, target),
+        Command::Supervise(args) => crate::upgrade::run(&args),
+        Command::Render(args) => render::run(&args),
+        Command::Probe(args) => probe::run(&args),
         Command::Node(args) => node::run(&args, target),
         Command::Token(args) => token::run(&args, target),
         Command::Version(args) => version::run(&args),
@@ -328,6 +374,12 @@ mod tests {
     }
 
     #[test]
+    fn guessed_command_is_not_pointed_to_reset() {
+        let error = parse_arguments(["kubeboot", "reboot"]).unwrap_err().to_string();
+        assert!(error.contains("node reboot") && !error.contains("reset"), "{error}");
+    }
+
+    #[test]
     fn help_shows_the_node_flag_only_where_it_works() {
         let help = |arguments: &str| parse_arguments(arguments.split(' ')).expect_err("help").to_string();
         for arguments in ["kubeboot --help", "kubeboot help status", "kubeboot token create -h"] {
@@ -377,6 +429,7 @@ mod tests {
             "systemd/system/kubeboot-images",
             "systemd/system/kubeboot-os-health",
             "systemd/system/kubeboot-slot",
+            "systemd/system/kubeboot-upgrade",
             "systemd/system/kubeboot"
         ];
         for unit in units {

@@ -1,4 +1,4 @@
-//! `kubeboot node`: removes nodes from the cluster, and frees their names.
+//! `kubeboot node`: drains, reboots, shuts down and removes nodes, and frees their names.
 
 use std::io::Write as _;
 
@@ -6,6 +6,7 @@ use model::console_text::replace_control_characters;
 use model::exit::Exit;
 use model::node_removal::{RemovalProgress, build_report, format_follow_up};
 use protocol::admin::AdminRequest;
+use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
 use protocol::admin::request::MAX_DRAIN_TIMEOUT;
 use serde_json::Value;
 
@@ -25,6 +26,26 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
+    /// Cordon a node and move its pods away, within their disruption budgets
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 node drain w-7\n\n\
+        The node stays cordoned until: kubectl uncordon. If its pods don't move in time, it is uncordoned at once.\n\
+        Evicted pods lose their emptyDir volumes, and pods without a controller are not created again.")]
+    Drain {
+        /// The node's name, as shown by kubectl get nodes
+        name: String,
+        /// How long the pods may take to move
+        #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+        drain_timeout: u32,
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
+    /// Drain a node, reboot its machine, and uncordon it
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 node reboot w-7")]
+    Reboot(StopArgs),
+    /// Drain a node and power its machine off. Its next boot uncordons it
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 node shutdown w-7")]
+    Shutdown(StopArgs),
     /// Let a new machine use the name of a removed worker before the removed worker's certificates expire
     #[command(after_help = "Example:\n  \
         kubeboot node free-name w-7        once the disk of the removed w-7 was emptied or destroyed\n\n\
@@ -69,8 +90,48 @@ struct RemoveArgs {
     output: OutputFormat,
 }
 
+#[derive(Debug, clap::Args)]
+struct StopArgs {
+    /// The node's name, as shown by kubectl get nodes
+    name: String,
+    #[command(flatten)]
+    drain: DrainArgs,
+    /// Stop the machine even during an upgrade, or while a member of etcd does not answer
+    #[arg(long)]
+    force: bool,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct DrainArgs {
+    /// Don't move the pods before the machine stops. The only node of a cluster is never drained
+    #[arg(long)]
+    without_drain: bool,
+    /// How long the pods may take to move before the machine stops
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, conflicts_with = "without_drain")]
+    drain_timeout: u32,
+}
+
+impl DrainArgs {
+    pub(super) fn timeout(&self) -> Option<u32> {
+        (!self.without_drain).then_some(self.drain_timeout)
+    }
+}
+
 pub fn run(args: &Args, target: &Target) -> Exit {
     match &args.command {
+        NodeCommand::Drain { name, drain_timeout, output } => {
+            let drain = DrainArgs { without_drain: false, drain_timeout: *drain_timeout };
+            maintain_node(
+                NodeAction::Drain,
+                &StopArgs { name: name.clone(), drain, force: false, output: *output },
+                target,
+            )
+        }
+        NodeCommand::Reboot(args) => maintain_node(NodeAction::Reboot, args, target),
+        NodeCommand::Shutdown(args) => maintain_node(NodeAction::Shutdown, args, target),
         NodeCommand::Remove(args) => output::finish_command("node remove", args.output, remove_node(args, target)),
         NodeCommand::FreeName { name, output } => output::finish_command(
             "node free-name",
@@ -78,6 +139,20 @@ pub fn run(args: &Args, target: &Target) -> Exit {
             free_node_name(name, *output, target).map(|()| Exit::Success),
         ),
     }
+}
+
+fn maintain_node(action: NodeAction, args: &StopArgs, target: &Target) -> Exit {
+    let name = &args.name;
+    let request =
+        MaintenanceRequest::Node { name: name.clone(), action, drain_timeout: args.drain.timeout(), force: args.force };
+    let text = match action {
+        NodeAction::Drain => format!("{name} is drained. To let pods run there again: kubectl uncordon {name}"),
+        NodeAction::Reboot => format!("{name} reboots."),
+        NodeAction::Shutdown => format!("{name} powers off."),
+    };
+    let answer = target.find_node(name).and_then(|node| node.call::<Value>(request));
+    let printed = answer.and_then(|answer| output::print_result(args.output, &answer, &text));
+    output::finish_command("node", args.output, printed.map(|()| Exit::Success))
 }
 
 fn free_node_name(name: &str, output: OutputFormat, target: &Target) -> Result<(), CommandError> {

@@ -56,6 +56,19 @@ pub fn print_text(text: &str) -> Result<(), CommandError> {
         .map_err(|error| build_error(Exit::Failure, "The answer could not be printed", error, "redirect it to a file."))
 }
 
+/// Prints a result as JSON, or its text without the control characters that a compromised node could put there.
+pub fn print_result(output: OutputFormat, value: &impl serde::Serialize, text: &str) -> Result<(), CommandError> {
+    match output {
+        OutputFormat::Text => print_text(&sanitize_lines(text)),
+        OutputFormat::Json => print_json(&json!(value)),
+    }
+}
+
+/// Replaces control characters, and ends each line with a line feed.
+pub fn sanitize_lines(text: &str) -> String {
+    text.lines().map(|line| model::console_text::replace_control_characters(line) + "\n").collect()
+}
+
 pub fn print_json(value: &Value) -> Result<(), CommandError> {
     print_text(&format_json(value))
 }

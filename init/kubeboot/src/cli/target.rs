@@ -1,5 +1,6 @@
 //! The machine that a command works on: this one, or another node that `--node` names.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -7,8 +8,11 @@ use model::exit::Exit;
 use model::paths;
 use model::plan::record::ClusterRecord;
 use model::token::SECRET_LENGTH;
+use model::token::compute_fingerprint;
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
+use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::{AdminRequest, RequestError};
+use protocol::mesh::view::MeshView;
 use serde::de::DeserializeOwned;
 
 use crate::boot::CommandError;
@@ -36,8 +40,8 @@ const FINGERPRINT_VARIABLE: &str = "KUBEBOOT_FINGERPRINT";
 /// machine reject these flags. Those that change the machine reject `KUBEBOOT_NODE` too.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Target {
-    /// Send the command to this node: its name or address, with or without a port. Workers support status, logs,
-    /// support-bundle and members [env: KUBEBOOT_NODE]
+    /// Send the command to this node: its name or address, with or without a port. Workers answer only
+    /// requests about themselves [env: KUBEBOOT_NODE]
     #[arg(long, value_name = "ADDR", global = true, help_heading = "On another machine")]
     node: Option<String>,
     /// The ssh key, private or public. By default, ~/.ssh/id_ed25519 and the keys of ssh-agent [env: KUBEBOOT_IDENTITY]
@@ -113,6 +117,42 @@ impl Target {
         let fingerprint = fingerprint.map(|Fingerprint(bytes)| bytes);
         let connection = AdminClient { host, cluster_id, fingerprint, ssh_keys, known_clusters_file }.connect()?;
         Ok(Connection::Remote(Box::new(connection)))
+    }
+
+    /// Sends a maintenance request, and parses its answer.
+    pub fn call<T: DeserializeOwned>(&self, request: MaintenanceRequest) -> Result<T, CommandError> {
+        let request = AdminRequest::Maintenance(request);
+        request.validate()?;
+        self.connect(RequestScope::Machine)?.call(&request)
+    }
+
+    /// Returns the target for the node with this name. The mesh knows its address, and it must prove the same cluster.
+    pub fn find_node(&self, name: &str) -> Result<Target, CommandError> {
+        let connection = self.connect(RequestScope::Machine)?;
+        let cluster = connection.cluster().cloned();
+        let view: MeshView = connection.call(&AdminRequest::Members {})?;
+        if view.node == name {
+            return Ok(self.clone());
+        }
+        let parse_address =
+            |text: &str| text.parse().map(|address: SocketAddr| address.ip()).or_else(|_| text.parse()).ok();
+        let address =
+            view.members.iter().find(|member| member.name == name).and_then(|member| parse_address(&member.address));
+        let (Some(address), Some(cluster)) = (address, cluster) else {
+            let reason = format!("{} knows no node named {name}", view.node);
+            return Err(build_error(
+                Exit::BadInput,
+                "The node was not found",
+                reason,
+                "take a name from: kubeboot members",
+            ));
+        };
+        Ok(Target {
+            node: Some(address.to_string()),
+            identity: self.identity.clone(),
+            fingerprint: Some(Fingerprint(compute_fingerprint(&cluster.identity_public_key()))),
+            cluster_id: Some(cluster.id),
+        })
     }
 
     /// Returns the node to ask, or `None` for this machine.

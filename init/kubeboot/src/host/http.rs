@@ -6,7 +6,26 @@ use std::sync::Arc;
 
 use reqwest::blocking::{Client, ClientBuilder, Response};
 use rustls::client::WantsClientCert;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+
+use crate::host::error::{Context, HostError};
+use crate::host::files;
+use crate::host::root::SystemRoot;
+
+/// The certificate authorities of the operating system.
+const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+
+/// Returns the certificate authorities of the operating system, and those in `extra_pem`.
+pub fn load_authorities(root: &SystemRoot, extra_pem: &[u8]) -> Result<RootCertStore, HostError> {
+    let system = files::read_optional(&root.path(SYSTEM_AUTHORITIES)).context(SYSTEM_AUTHORITIES)?.unwrap_or_default();
+    let mut roots = RootCertStore::empty();
+    for pem in [&system, extra_pem] {
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).map_while(Result::ok));
+    }
+    Ok(roots)
+}
 
 /// Starts a TLS configuration that trusts only these certificate authorities.
 pub fn configure_tls(roots: RootCertStore) -> ConfigBuilder<ClientConfig, WantsClientCert> {

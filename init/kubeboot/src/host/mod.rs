@@ -28,4 +28,5 @@ pub(crate) mod sample;
 pub mod supervise;
 pub mod systemd;
 mod tcp;
+pub mod upgrade;
 pub mod wait;

@@ -65,6 +65,12 @@ pub fn restart_unit(unit: &str, limit: Duration) -> Result<(), ProcessError> {
     process::run_program("systemctl", &["restart", unit], limit).map(drop)
 }
 
+/// Restarts units in their own order. With a `limit`, waits until they have started or failed.
+pub fn restart_units(units: &[&str], limit: Option<Duration>) -> Result<(), ProcessError> {
+    let command: &[&str] = if limit.is_some() { &["restart"] } else { &["restart", "--no-block"] };
+    process::run_program("systemctl", &[command, units].concat(), limit.unwrap_or(SYSTEMCTL_TIMEOUT)).map(drop)
+}
+
 /// Returns whether a unit is starting. False if there is no systemd.
 pub fn is_unit_starting(unit: &str) -> bool {
     let properties = read_properties_of_units(&[unit], &["ActiveState"]).unwrap_or_default();

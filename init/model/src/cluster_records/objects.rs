@@ -340,7 +340,7 @@ pub fn set_resource_version(object: &mut Value, version: Option<&String>) {
 
 /// The tokens from the founder's seed, as the founder stores them in a file until it creates their ConfigMaps.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case")]
 pub struct BootstrapTokens {
     /// The version of the format: 1.
     pub format: u32,

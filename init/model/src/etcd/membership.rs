@@ -9,7 +9,7 @@ use crate::etcd::{Member, build_initial_cluster};
 /// A membership. It is on disk before etcd starts for the first time. So a machine with etcd's data and without
 /// this record did not join: it bootstrapped the cluster, or was interrupted before it became a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case")]
 pub struct Membership {
     /// Version of the record's format.
     pub format: u32,

@@ -7,6 +7,7 @@
 
 mod membership;
 pub mod peers;
+pub mod snapshots;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

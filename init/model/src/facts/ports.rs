@@ -67,9 +67,11 @@ pub struct SocketOwner {
 
 impl SocketOwner {
     /// True if the program is part of the active release. Then the port serves this node already, by a service that
-    /// started earlier in the same boot. Static pods see the release at the same path as the host.
+    /// started earlier in the same boot. Static pods have the release mounted where the host has its link.
     pub fn is_from_active_release(&self) -> bool {
-        self.program.strip_prefix(paths::RELEASE_MOUNT).is_some_and(|rest| rest.starts_with('/'))
+        [paths::RELEASE_MOUNT, paths::MOUNTED_RELEASES]
+            .iter()
+            .any(|mount| std::path::Path::new(&self.program).starts_with(mount))
     }
 }
 

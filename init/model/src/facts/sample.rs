@@ -70,6 +70,7 @@ pub fn facts() -> Facts {
 /// What `kubeboot slot` records of a factory release.
 pub fn active_release() -> ActiveRelease {
     ActiveRelease {
+        digest: crate::release::manifest::Digest([7; 32]),
         location: ReleaseLocation::Factory,
         reason: "no slot holds a release".into(),
         version: "1.37.2-1".into(),

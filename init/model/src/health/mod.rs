@@ -44,6 +44,15 @@ pub struct HealthCheckResult {
     pub observed: String,
 }
 
+impl HealthCheckResult {
+    /// Creates a result. `Ok` and `Err` both contain what was observed.
+    pub fn new(check: impl Into<String>, result: Result<String, String>) -> Self {
+        let pass = result.is_ok();
+        let (Ok(observed) | Err(observed)) = result;
+        HealthCheckResult { check: check.into(), pass, observed }
+    }
+}
+
 /// Names of the health checks, in the order in which they usually begin to pass.
 pub const HEALTH_CHECKS: [&str; 9] =
     ["api", "etcd", "kubelet", "static-pods", "network", "flannel", "kube-proxy", "system-pods", "dns"];
@@ -53,12 +62,7 @@ pub const NOT_CHECKED: &str = "not checked yet";
 
 /// Evaluates every health check that applies to this node.
 pub fn evaluate_checks(expected: &ExpectedState, state: &ObservedState) -> Vec<HealthCheckResult> {
-    let evaluate = |check: &str| {
-        let result = run_check(check, expected, state)?;
-        let pass = result.is_ok();
-        let (Ok(observed) | Err(observed)) = result;
-        Some(HealthCheckResult { check: check.to_owned(), pass, observed })
-    };
+    let evaluate = |check: &str| Some(HealthCheckResult::new(check, run_check(check, expected, state)?));
     HEALTH_CHECKS.into_iter().filter_map(evaluate).collect()
 }
 

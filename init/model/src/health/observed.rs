@@ -56,6 +56,10 @@ pub struct NodeCondition {
 pub struct ObservedPod {
     /// The pod's name.
     pub name: String,
+    /// The prefix of the names of its controller's pods, which its replacement has too; else its name.
+    pub workload: String,
+    /// `status.podIP`.
+    pub address: Option<std::net::IpAddr>,
     /// Whether it is the mirror pod of a static pod.
     pub is_mirror: bool,
     /// Whether it belongs to the cluster's DNS.
@@ -152,6 +156,11 @@ fn parse_pod(pod: &Value, started_containers: &BTreeSet<String>) -> ObservedPod 
         statuses.map(|status| text_at(status, "/state/waiting/reason")).find(|reason| !reason.is_empty());
     ObservedPod {
         name: text_at(pod, "/metadata/name"),
+        workload: match text_at(pod, "/metadata/generateName").trim_end_matches('-') {
+            "" => text_at(pod, "/metadata/name"),
+            prefix => prefix.to_owned(),
+        },
+        address: text_at(pod, "/status/podIP").parse().ok(),
         is_mirror: pod.pointer("/metadata/annotations/kubernetes.io~1config.mirror").is_some(),
         is_dns: text_at(pod, "/metadata/labels/k8s-app") == "kube-dns",
         ready: find_condition(pod, "Ready").is_some_and(|ready| ready.status),

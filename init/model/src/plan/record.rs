@@ -13,7 +13,7 @@ use crate::hex::{decode_hex, encode_hex};
 
 /// The identity of the cluster: `/var/lib/kubeboot/cluster.json`. It holds only public halves of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case")]
 pub struct ClusterRecord {
     /// Version of the record's format.
     pub format: u32,
@@ -118,7 +118,7 @@ fn decode_key(base64: &str) -> [u8; 32] {
 /// The identity of the node: `/var/lib/kubeboot/node.json`. It is pinned at the first boot, because another name or
 /// address breaks etcd and the certificates. If a worker gets another address, kubeboot updates it here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case")]
 pub struct NodeIdentity {
     /// Its name in the cluster.
     pub name: String,

@@ -239,7 +239,7 @@ impl From<Finding> for CheckOutcome {
 
 /// Formats a number of bytes: `2 GiB`, `1.5 GiB`, `512 MiB`. It rounds down, so that too little never looks like
 /// enough.
-fn format_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     const UNITS: [(&str, u32); 3] = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let Some((unit, shift)) = UNITS.into_iter().find(|(_, shift)| bytes >> shift > 0) else {
         return format!("{bytes} bytes");

@@ -1,5 +1,6 @@
 //! Decides whether a genuine release can be used on this machine.
 
+use crate::release::signature::KeyId;
 use crate::release::timestamp::Timestamp;
 use crate::release::{ReleaseManifest, ReleaseVersion};
 
@@ -67,6 +68,10 @@ pub enum IncompatibleReleaseError {
         /// The lowest version allowed.
         lowest_allowed: ReleaseVersion,
     },
+    #[error(
+        "the release is signed with the key {0}, which a committed release has revoked. Fix: use a release that another key signed"
+    )]
+    RevokedKey(KeyId),
 }
 
 /// Returns every reason against staging a release; empty if it can be staged.

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
+use crate::release::signature::KeyId;
 use crate::release::timestamp::Timestamp;
 use crate::release::verity::{BLOCK_SIZE, count_tree_blocks};
 use crate::release::{ReleaseVersion, Trailer};
@@ -15,7 +16,7 @@ use crate::release::{ReleaseVersion, Trailer};
 pub const FORMAT: u32 = 1;
 
 /// 32 bytes, written as hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(pub [u8; 32]);
 
@@ -37,7 +38,7 @@ pub struct ReleaseManifest {
     pub expires: Timestamp,
     /// The lowest version that can be upgraded to this one.
     pub upgradable_from: ReleaseVersion,
-    /// The lowest version that may run on a machine after this release was committed there.
+    /// The lowest version that may run on a machine whose factory release this is.
     pub lowest_allowed: ReleaseVersion,
     /// The OS images on which the release runs.
     pub os: OsLevelRange,
@@ -47,6 +48,12 @@ pub struct ReleaseManifest {
     pub verity: VerityParameters,
     /// The components inside: name and version.
     pub components: BTreeMap<String, String>,
+    /// Whether a machine must reboot to swap to this release, or away from it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_reboot: bool,
+    /// The signing keys that a machine never trusts again once it has committed this release.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked_keys: Vec<KeyId>,
 }
 
 /// A range of OS images by their interface level, a number that rises with each change that a release could notice.
@@ -205,6 +212,13 @@ fn make_contradiction(
     actual: impl fmt::Display,
 ) -> ManifestError {
     ManifestError::Contradiction { against, field, expected: expected.to_string(), actual: actual.to_string() }
+}
+
+impl Digest {
+    /// Returns the first twelve digits, for tables.
+    pub fn abbreviate(&self) -> String {
+        HEXLOWER.encode(&self.0[..6])
+    }
 }
 
 impl fmt::Display for Digest {

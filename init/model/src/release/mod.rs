@@ -28,7 +28,7 @@ pub mod verity;
 mod version;
 
 pub use manifest::ReleaseManifest;
-pub use read::{ReleaseReadError, VerifiedRelease, read_release};
+pub use read::{MAX_RELEASE_LENGTH, ReleaseReadError, ReleaseTail, VerifiedRelease, read_release};
 pub use signature::ReleaseKeys;
 pub use trailer::Trailer;
 pub use version::{ReleaseVersion, ReleaseVersionError};

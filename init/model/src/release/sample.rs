@@ -61,6 +61,8 @@ pub fn manifest() -> ReleaseManifest {
             hash_offset: 8192,
         },
         components: [("kube".to_owned(), "1.37.2".to_owned())].into(),
+        needs_reboot: false,
+        revoked_keys: Vec::new(),
     }
 }
 

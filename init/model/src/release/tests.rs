@@ -19,6 +19,22 @@ fn open(file: &[u8]) -> Result<VerifiedRelease, ReleaseReadError> {
     read_release(&mut Cursor::new(file), &keys())
 }
 
+fn verify_image(release: &crate::release::VerifiedRelease, file: &[u8]) -> Result<(), ReleaseReadError> {
+    let (image, rest) = file.split_at(release.manifest.verity.hash_offset as usize);
+    crate::release::verity::BlockVerifier::new(&release.manifest.verity, rest)?.verify_blocks(0, image)
+}
+
+#[test]
+fn changed_byte_in_image_padding_or_tree_is_found() {
+    let file = crate::release::sample::build_release(&manifest());
+    let release = read_release(&mut Cursor::new(&file), &keys()).unwrap();
+    for offset in (0..3 * 4096).step_by(31) {
+        let mut changed = file.clone();
+        changed[offset] ^= 1;
+        assert!(verify_image(&release, &changed).is_err(), "byte {offset}");
+    }
+}
+
 #[test]
 fn manifest_json_matches_the_snapshot() {
     insta::assert_snapshot!(String::from_utf8(manifest().to_bytes().unwrap()).unwrap());
@@ -32,7 +48,7 @@ fn release_signed_with_either_key_is_read() {
         let release = open(&file).unwrap();
         assert_eq!((release.manifest.clone(), release.length), (manifest(), file.len() as u64));
         assert_eq!(release.key, keys().ids()[pair]);
-        release.check_image(&mut Cursor::new(&file)).unwrap();
+        verify_image(&release, &file).unwrap();
     }
 }
 
@@ -41,7 +57,7 @@ fn damaged_image_fails_the_digest_check() {
     let mut file = build_good_release();
     file[4999] ^= 1;
     let release = open(&file).unwrap();
-    assert!(matches!(release.check_image(&mut Cursor::new(&file)), Err(ReleaseReadError::Image { .. })));
+    assert!(matches!(verify_image(&release, &file), Err(ReleaseReadError::Block { .. })));
 }
 
 #[test]
@@ -199,7 +215,7 @@ fn only_errors_in_the_release_itself_are_permanent() {
 }
 
 proptest! {
-    /// A change of any byte after the image and its tree makes the file invalid. (dm-verity and `check_image`
+    /// A change of any byte after the image and its tree makes the file invalid. (dm-verity and `BlockVerifier`
     /// notice changes in the image and the tree.) The first line of a signature is a comment that minisign does
     /// not sign.
     #[test]

@@ -5,7 +5,9 @@ use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
 
+use crate::release::ReleaseReadError;
 use crate::release::manifest::Digest;
+use crate::release::manifest::VerityParameters;
 
 /// Size of data and hash blocks, in bytes.
 pub const BLOCK_SIZE: usize = 4096;
@@ -42,6 +44,11 @@ pub fn build_hash_tree(data: &mut impl Read, data_blocks: u64, salt: &[u8]) -> i
         data.read_exact(&mut block)?;
         digests.extend_from_slice(&hash_block(salt, &block));
     }
+    Ok(build_upper_levels(digests, salt))
+}
+
+/// Builds the tree over the digests of the data blocks.
+fn build_upper_levels(mut digests: Vec<u8>, salt: &[u8]) -> HashTree {
     let mut levels = Vec::new();
     while digests.len() > 32 {
         digests.resize(digests.len().next_multiple_of(BLOCK_SIZE), 0);
@@ -51,7 +58,42 @@ pub fn build_hash_tree(data: &mut impl Read, data_blocks: u64, salt: &[u8]) -> i
     let mut root = [0; 32];
     root[..digests.len()].copy_from_slice(&digests);
     levels.reverse();
-    Ok(HashTree { root_hash: Digest(root), blocks: levels.concat() })
+    HashTree { root_hash: Digest(root), blocks: levels.concat() }
+}
+
+/// Verifies the blocks of an image in any order, as dm-verity does.
+#[derive(Debug)]
+pub struct BlockVerifier {
+    salt: Digest,
+    digests: Vec<u8>,
+}
+
+impl BlockVerifier {
+    /// Verifies the hash tree at the start of `bytes` against the signed parameters.
+    pub fn new(parameters: &VerityParameters, bytes: &[u8]) -> Result<Self, ReleaseReadError> {
+        let tree = bytes.get(..count_tree_blocks(parameters.data_blocks) as usize * BLOCK_SIZE);
+        let tree = tree.ok_or(ReleaseReadError::HashTree)?;
+        let length = parameters.data_blocks as usize * 32;
+        let digests = match tree.len().checked_sub(length.next_multiple_of(BLOCK_SIZE)) {
+            Some(start) => tree[start..start + length].to_vec(),
+            // An image of one block has no tree.
+            None => parameters.root_hash.0.to_vec(),
+        };
+        let rebuilt = build_upper_levels(digests.clone(), &parameters.salt.0);
+        match rebuilt.root_hash == parameters.root_hash && rebuilt.blocks == tree {
+            true => Ok(BlockVerifier { salt: parameters.salt, digests }),
+            false => Err(ReleaseReadError::HashTree),
+        }
+    }
+
+    /// Verifies whole blocks that begin at `offset` in the image.
+    pub fn verify_blocks(&self, offset: u64, blocks: &[u8]) -> Result<(), ReleaseReadError> {
+        let mut expected = self.digests.chunks_exact(32).skip(offset as usize / BLOCK_SIZE);
+        match blocks.chunks(BLOCK_SIZE).position(|block| expected.next() != Some(&hash_block(&self.salt.0, block))) {
+            Some(index) => Err(ReleaseReadError::Block { offset: offset + (index * BLOCK_SIZE) as u64 }),
+            None => Ok(()),
+        }
+    }
 }
 
 fn hash_block(salt: &[u8], block: &[u8]) -> [u8; 32] {

@@ -114,6 +114,14 @@ pub const KEYS: &[SettingKey] = &[
         example: "info,mesh=debug",
     },
     SettingKey {
+        name: "restore",
+        value_type: ValueType::Text,
+        expected: "volume:LABEL/PATH",
+        default: "none",
+        doc: "With `role=init`: brings back the cluster of this decrypted backup, instead of bootstrapping a new one.",
+        example: "volume:backup/cluster.tar",
+    },
+    SettingKey {
         name: "cluster.pod-cidr",
         value_type: ValueType::Text,
         expected: "an address block such as 10.244.0.0/16",

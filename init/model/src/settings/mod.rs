@@ -61,6 +61,9 @@ pub struct Settings {
     /// `log-level`: how much the services log, as `LEVEL` or `MODULE=LEVEL`; empty means `info`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log_level: Vec<String>,
+    /// `restore`: the backup from which a founder takes its cluster, as `volume:LABEL/PATH`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<String>,
     /// `cluster.*`
     pub cluster: ClusterSettings,
     /// `node.*`
@@ -94,6 +97,7 @@ impl Default for Settings {
             admin: Vec::new(),
             report: None,
             log_level: Vec::new(),
+            restore: None,
             cluster: ClusterSettings::default(),
             node: NodeSettings::default(),
             api: ApiSettings::default(),

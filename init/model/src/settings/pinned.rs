@@ -10,7 +10,7 @@ use crate::settings::{Origin, Settings, Source, ValidatedSettings, quote_input};
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case")]
 pub struct PinnedSettings {
     /// Version of the format: 1.
     pub format: u32,

@@ -16,6 +16,7 @@ use crate::settings::{
     NodeSettings, Origin, OsFragment, OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, syntax,
 };
 use crate::token::{Token, TokenKind};
+use crate::upgrade::source::VolumeFile;
 
 /// Most errors, and most warnings, that are reported at once. A serial console needs 90 µs for each character.
 const MAX_REPORTED: usize = 20;
@@ -161,6 +162,7 @@ impl Validator {
             admin: self.parse_admin_keys(),
             report: self.parse_report(),
             log_level: self.parse_list("log-level", syntax::is_log_level),
+            restore: self.parse_text("restore", |text| text.parse::<VolumeFile>().is_ok()),
             cluster: self.parse_cluster(),
             node: self.parse_node(),
             api: ApiSettings { extra_sans: self.parse_list("api.extra-sans", syntax::is_san) },
@@ -437,6 +439,13 @@ impl Validator {
 
     /// Checks rules that involve several keys.
     fn check_related_keys(&mut self, settings: &Settings, token: Option<&Token>) {
+        if settings.restore.is_some() && (settings.role != Some(Role::Init) || token.is_some()) {
+            self.add_error(
+                "restore",
+                "a backup",
+                "one only beside role=init, and without a token: the backup has the cluster's keys",
+            );
+        }
         let (pods, services) = (settings.cluster.pod_cidr, settings.cluster.service_cidr);
         // The error names the key that was given, because that is the one to correct.
         let [pods_entry, services_entry] = [("cluster.pod-cidr", pods), ("cluster.service-cidr", services)];

@@ -2,15 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::release::manifest::Digest;
 use crate::slots::{ReleaseLocation, Slot};
 
-/// The release that runs. `kubeboot slot` records it at each boot, and later services read it.
+/// The release that runs. `kubeboot slot` records it at each boot, a live swap replaces it, and later services read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActiveRelease {
     /// `A`, `B` or `factory`.
     pub location: ReleaseLocation,
     /// Why this release was chosen, as text.
     pub reason: String,
+    /// The release's digest.
+    pub digest: Digest,
     /// The release's version, `1.37.2-1`.
     pub version: String,
     /// Kubernetes' version without a `v`, `1.37.2`.

@@ -1,58 +1,29 @@
-//! Decides which release to boot, which ones to try after it, and why. Rollback of a failed trial starts here.
+//! Decides which release to boot or to return to, which ones to try after it, and why.
 
-use crate::slots::{MAX_TRIES, ReleaseLocation, Slot, SlotState, Slots};
+use crate::slots::{ReleaseLocation, Slot, SlotState, Slots};
 
-/// Releases in the order to try them, each with its reason. The last one is always the factory release.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BootChoice {
-    /// The change to the slot table: it counts a boot attempt of the trial, or ends a trial without attempts left.
-    pub trial_update: Option<(Slot, TrialUpdate)>,
-    /// The releases to mount. The first one that verifies is used.
-    pub candidates: Vec<(ReleaseLocation, String)>,
+/// Lists the releases that a boot tries, in order, each with its reason. A trial that began before this boot is not
+/// among them, so a machine leaves a release that crashes it without having to write anything.
+pub fn list_boot_candidates(slots: &Slots) -> Vec<(ReleaseLocation, &'static str)> {
+    let trial = Slot::ALL.into_iter().find(|slot| slots.state(*slot) == Some(SlotState::NextBoot));
+    let trial = trial.map(|slot| (ReleaseLocation::Slot(slot), "on trial"));
+    trial.into_iter().chain(list_committed_releases(slots)).collect()
 }
 
-/// A change to a trial in the slot table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TrialUpdate {
-    /// [`crate::slots::SlotTransition::CountTry`]
-    CountTry,
-    /// [`crate::slots::SlotTransition::MarkBad`], because no try is left.
-    Exhausted,
-}
-
-/// Chooses in this order: a trial with tries left, the release committed last, the other committed release, the factory
-/// release.
-pub fn choose_release(slots: &Slots) -> BootChoice {
-    let mut candidates = Vec::new();
-    let mut trial_update = None;
-    let mut failed_trial = None;
-    for slot in Slot::ALL {
-        if let Some(SlotState::Trial { tries }) = slots.state(slot) {
-            if *tries < MAX_TRIES {
-                trial_update = Some((slot, TrialUpdate::CountTry));
-                candidates.push((ReleaseLocation::Slot(slot), format!("on trial, try {} of {MAX_TRIES}", tries + 1)));
-            } else {
-                trial_update = Some((slot, TrialUpdate::Exhausted));
-                failed_trial = Some(slot);
-            }
-        }
-    }
-    let suffix = failed_trial
-        .map(|slot| format!(", after the trial of slot {slot} failed {MAX_TRIES} times"))
-        .unwrap_or_default();
-    let is_committed = |slot: &Slot| slots.state(*slot) == Some(&SlotState::Committed);
-    let last_committed = slots.current.filter(is_committed);
-    if let Some(slot) = last_committed {
-        candidates.push((ReleaseLocation::Slot(slot), format!("committed last{suffix}")));
-    }
-    for slot in Slot::ALL.into_iter().filter(|slot| is_committed(slot) && Some(*slot) != last_committed) {
-        candidates.push((ReleaseLocation::Slot(slot), format!("committed earlier{suffix}")));
-    }
-    let reason = match candidates.is_empty() {
-        true if failed_trial.is_some() => format!("no release on /var is committed{suffix}"),
-        true => "no release on /var is committed".to_owned(),
-        false => "no release on /var could be used".to_owned(),
+/// Lists the releases that the machine may return to: the one committed last, the other one, the factory release.
+pub fn list_committed_releases(slots: &Slots) -> Vec<(ReleaseLocation, &'static str)> {
+    let last = slots.current.unwrap_or(Slot::A);
+    let is_committed = |slot| {
+        let content = slots.slots.get(&slot);
+        content.is_some_and(|it| it.state == SlotState::Committed && !slots.verdicts.contains_key(&it.digest))
     };
-    candidates.push((ReleaseLocation::Factory, reason));
-    BootChoice { trial_update, candidates }
+    let mut releases: Vec<_> = [(last, "committed last"), (last.other(), "committed earlier")]
+        .into_iter()
+        .filter(|(slot, _)| is_committed(*slot))
+        .map(|(slot, reason)| (ReleaseLocation::Slot(slot), reason))
+        .collect();
+    let reason =
+        if releases.is_empty() { "no release on /var is committed" } else { "no release on /var could be used" };
+    releases.push((ReleaseLocation::Factory, reason));
+    releases
 }

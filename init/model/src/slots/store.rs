@@ -1,9 +1,8 @@
 //! `slots.json`: the slot table on disk, with its format number and a checksum over the rest, so that a half-written or
 //! corrupted table is detected and never partly used.
 //!
-//! A reader that does not know a field computes another checksum, so every change to the table's fields raises
-//! [`TABLE_FORMAT`]. The format is checked before the rest: after a rollback of the OS image, an older kubeboot reports
-//! that the table is newer, and leaves it alone.
+//! The image's kubeboot and those of later releases share the file. A release may add fields, which older readers
+//! keep. Any other change, such as a new state, raises [`TABLE_FORMAT`] and needs an OS image of a higher level.
 
 use std::fmt;
 
@@ -13,15 +12,14 @@ use sha2::{Digest, Sha256};
 use crate::hex::encode_hex;
 use crate::slots::Slots;
 
-/// The format that this version writes, and the only one that it reads.
-pub const TABLE_FORMAT: u32 = 1;
+/// The format that this version writes.
+pub const TABLE_FORMAT: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct TableFile {
     format: u32,
     sha256: String,
-    table: Slots,
+    table: serde_json::Value,
 }
 
 /// Why the slot table can't be used.
@@ -65,27 +63,27 @@ pub fn parse_slots(bytes: &[u8]) -> Result<Slots, SlotTableError> {
     if format > TABLE_FORMAT {
         return Err(SlotTableError::NewerFormat { format });
     }
-    if format < TABLE_FORMAT {
-        return Err(SlotTableError::Damaged(format!("expected format {TABLE_FORMAT}, found {format}")));
-    }
     let file: TableFile = serde_json::from_slice(bytes).map_err(malformed)?;
-    let expected = compute_checksum(&file.table);
+    let slots = Slots::deserialize(&file.table).map_err(malformed)?;
+    // Format 1 hashed the fields in the order of their declaration.
+    let expected = if format == 1 { compute_checksum(&slots) } else { compute_checksum(&file.table) };
     if file.sha256 != expected {
         return Err(SlotTableError::Damaged(format!("expected the checksum {expected}, found {}", file.sha256)));
     }
-    Ok(file.table)
+    Ok(slots)
 }
 
 /// Returns the file's bytes, as JSON that people can read.
 pub fn serialize_slots(slots: &Slots) -> Vec<u8> {
-    let file = TableFile { format: TABLE_FORMAT, sha256: compute_checksum(slots), table: slots.clone() };
+    let table = serde_json::json!(slots);
+    let file = TableFile { format: TABLE_FORMAT, sha256: compute_checksum(&table), table };
     let mut bytes = serde_json::to_vec_pretty(&file).expect("the table has only strings and numbers");
     bytes.push(b'\n');
     bytes
 }
 
 /// Returns the SHA-256 of the table's compact JSON. Its maps are sorted, so equal tables have equal checksums.
-fn compute_checksum(slots: &Slots) -> String {
+fn compute_checksum(slots: &impl Serialize) -> String {
     let text = serde_json::to_vec(slots).expect("the table has only strings and numbers");
     encode_hex(&Sha256::digest(text))
 }

@@ -1,290 +1,259 @@
-//! Tests every transition from every state, and invariants after any sequence of transitions.
-
-use std::io;
+//! Tests the table of transitions, and what must hold after any sequence of commands, boots, power cuts and damage.
 
 use proptest::prelude::*;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
-use crate::release::manifest::ManifestError;
+use crate::release::ReleaseReadError;
 use crate::release::signature::SignatureError;
-use crate::release::{ReleaseReadError, compatibility};
-use crate::slots::choice::TrialUpdate;
+use crate::slots::SlotEvent::*;
 use crate::slots::*;
+use crate::upgrade::{SupervisorTask, choose_rollback, choose_task};
 
-fn slot_content(digest: &str, state: SlotState) -> SlotContent {
-    SlotContent { digest: digest.into(), version: "1.37.2-1".into(), state }
+fn stage(slots: &mut Slots, slot: Slot, build: u8, options: UpgradeOptions) -> Result<(), TransitionError> {
+    slots.stage_release(slot, Digest([build; 32]), format!("1.37.2-{build}").parse().unwrap(), options)
 }
 
-fn parse_version(text: &str) -> ReleaseVersion {
-    text.parse().unwrap()
+fn apply(slots: &mut Slots, slot: Slot, event: SlotEvent) -> Result<(), TransitionError> {
+    slots.apply_event((slot, slots.slots[&slot].digest), event, "a reason", 0)
 }
 
-fn all_states() -> Vec<Option<SlotState>> {
-    let mut states = vec![
-        None,
-        Some(SlotState::Staged),
-        Some(SlotState::Committed),
-        Some(SlotState::Bad { verdict: "slow".into() }),
+fn run_events(slots: &mut Slots, slot: Slot, build: u8, events: &[SlotEvent]) {
+    stage(slots, slot, build, UpgradeOptions::DEFAULT).unwrap();
+    events.iter().for_each(|event| apply(slots, slot, *event).unwrap());
+}
+
+#[test]
+fn upgrade_md_has_the_table_of_transitions() {
+    let mut table = "| event | from | to | when |\n| --- | --- | --- | --- |\n".to_owned();
+    for Transition { event, from, to, cause } in &TRANSITIONS {
+        let from: Vec<_> = from.iter().map(SlotState::to_string).collect();
+        table += &format!("| {event} | {} | {to} | {cause} |\n", from.join(", "));
+    }
+    assert!(include_str!("../../../../docs/upgrade.md").contains(&format!("{table}\n")), "expected:\n{table}");
+}
+
+#[test]
+fn rejected_event_changes_nothing() {
+    let mut slots = Slots::default();
+    run_events(&mut slots, Slot::B, 3, &[]);
+    run_events(&mut slots, Slot::A, 2, &[Request]);
+    let before = slots.clone();
+    assert!(matches!(apply(&mut slots, Slot::A, Commit), Err(TransitionError::WrongState { .. })));
+    assert!(matches!(apply(&mut slots, Slot::B, Request), Err(TransitionError::UpgradeRunning(_))));
+    assert_eq!(slots.apply_event((Slot::A, Digest([9; 32])), Start, "", 0), Err(TransitionError::Replaced(Slot::A)));
+    assert_eq!(slots, before);
+}
+
+#[test]
+fn third_interruption_waits_for_an_admin() {
+    let mut slots = Slots::default();
+    run_events(&mut slots, Slot::A, 2, &[Request]);
+    for expected in [SlotState::Pending, SlotState::Pending, SlotState::Staged] {
+        [Start, Interrupt].into_iter().for_each(|event| apply(&mut slots, Slot::A, event).unwrap());
+        assert_eq!(slots.state(Slot::A), Some(expected));
+    }
+    assert!(slots.verdicts.is_empty());
+}
+
+#[test]
+fn history_is_bounded_and_verdicts_are_all_kept() {
+    let mut slots = Slots::default();
+    (1..=100).for_each(|build| run_events(&mut slots, Slot::A, build, &[Request, Start, Fail, Condemn]));
+    assert_eq!((slots.verdicts.len(), slots.history.len()), (100, transition::MAX_HISTORY_ENTRIES));
+    assert_eq!(slots.history.last().unwrap().number, 400);
+}
+
+#[test]
+fn boot_prefers_the_release_that_was_committed_last() {
+    let mut slots = Slots::default();
+    for (slot, build) in [(Slot::A, 2), (Slot::B, 3), (Slot::A, 4)] {
+        assert_eq!(slots.choose_free_slot(ReleaseLocation::Factory), slot);
+        run_events(&mut slots, slot, build, &[Request, Start, Commit]);
+        assert_eq!(list_boot_candidates(&slots)[0], (ReleaseLocation::Slot(slot), "committed last"));
+    }
+    let rest = [
+        (ReleaseLocation::Slot(Slot::B), "committed earlier"),
+        (ReleaseLocation::Factory, "no release on /var could be used"),
     ];
-    states.extend((0..=MAX_TRIES).map(|tries| Some(SlotState::Trial { tries })));
-    states
-}
-
-fn all_transitions() -> Vec<(&'static str, SlotTransition)> {
-    vec![
-        ("stage", SlotTransition::Stage { digest: "d2".into(), version: "2".into(), force: false }),
-        ("begin", SlotTransition::BeginTrial),
-        ("try", SlotTransition::CountTry),
-        ("commit", SlotTransition::Commit { lowest_allowed: parse_version("1.37.0-0") }),
-        ("mark bad", SlotTransition::MarkBad { verdict: "hung".into() }),
-        ("discard", SlotTransition::Discard { damage: "rotted".into() }),
-    ]
-}
-
-fn describe_state(state: Option<&SlotState>) -> String {
-    match state {
-        None => "empty".into(),
-        Some(SlotState::Staged) => "staged".into(),
-        Some(SlotState::Trial { tries }) => format!("trial({tries})"),
-        Some(SlotState::Committed) => "committed".into(),
-        Some(SlotState::Bad { verdict }) => format!("bad({verdict})"),
-    }
+    assert_eq!((&list_boot_candidates(&slots)[1..], slots.lowest_allowed), (&rest[..], None));
 }
 
 #[test]
-fn every_transition_from_every_state_is_as_the_table_says() {
-    let mut table = String::new();
-    for state in all_states() {
-        for (name, transition) in all_transitions() {
-            let mut slots = Slots::default();
-            if let Some(state) = &state {
-                slots.slots.insert(Slot::A, slot_content("d1", state.clone()));
-            }
-            slots.current = (state == Some(SlotState::Committed)).then_some(Slot::A);
-            let before = slots.clone();
-            let after = match slots.apply(Slot::A, transition) {
-                Ok(()) => describe_state(slots.state(Slot::A)),
-                Err(error) => {
-                    assert_eq!(slots, before, "a rejected transition changes nothing");
-                    format!("rejected: expected {}", error.expected)
-                }
-            };
-            table += &format!("{:<10} {name:<8} -> {after}\n", describe_state(before.state(Slot::A)));
-        }
-    }
-    insta::assert_snapshot!(table);
-}
-
-#[test]
-fn every_pair_of_slots_boots_in_this_order() {
-    let mut table = String::new();
-    for a in all_states() {
-        for b in all_states() {
-            let mut slots = Slots::default();
-            a.iter().for_each(|state| _ = slots.slots.insert(Slot::A, slot_content("a", state.clone())));
-            b.iter().for_each(|state| _ = slots.slots.insert(Slot::B, slot_content("b", state.clone())));
-            let both_on_trial = matches!((&a, &b), (Some(SlotState::Trial { .. }), Some(SlotState::Trial { .. })));
-            if both_on_trial {
-                continue;
-            }
-            slots.current = Slot::ALL.into_iter().rfind(|slot| slots.state(*slot) == Some(&SlotState::Committed));
-            let choice = choose_release(&slots);
-            let record = match choice.trial_update {
-                None => String::new(),
-                Some((slot, TrialUpdate::CountTry)) => format!("count a try of {slot}; "),
-                Some((slot, TrialUpdate::Exhausted)) => format!("mark {slot} bad; "),
-            };
-            let order: Vec<_> =
-                choice.candidates.iter().map(|(location, reason)| format!("{location} ({reason})")).collect();
-            table += &format!(
-                "A {:<10} B {:<10} {record}{}\n",
-                describe_state(a.as_ref()),
-                describe_state(b.as_ref()),
-                order.join(", ")
-            );
-        }
-    }
-    insta::assert_snapshot!(table);
-}
-
-#[test]
-fn second_trial_is_rejected_while_one_runs() {
+fn lowest_allowed_release_never_falls() {
     let mut slots = Slots::default();
-    slots.slots.insert(Slot::A, slot_content("a", SlotState::Trial { tries: 1 }));
-    slots.slots.insert(Slot::B, slot_content("b", SlotState::Staged));
-    let error = slots.apply(Slot::B, SlotTransition::BeginTrial).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "can't try slot B: expected no other trial, found slot A on trial; nothing was changed"
-    );
-}
-
-#[test]
-fn bad_release_is_staged_again_only_by_force() {
-    let mut slots = Slots::default();
-    slots.slots.insert(Slot::A, slot_content("d2", SlotState::Trial { tries: 2 }));
-    slots.apply(Slot::A, SlotTransition::MarkBad { verdict: "etcd never started".into() }).unwrap();
-    let stage = |force| SlotTransition::Stage { digest: "d2".into(), version: "2".into(), force };
-    assert!(slots.apply(Slot::B, stage(false)).unwrap_err().actual.contains("etcd never started"));
-    slots.apply(Slot::B, stage(true)).unwrap();
-    assert_eq!(slots.state(Slot::B), Some(&SlotState::Staged));
-}
-
-#[test]
-fn verdicts_are_limited_in_number() {
-    let mut slots = Slots::default();
-    for number in 0..=MAX_VERDICTS {
-        slots.slots.insert(Slot::A, slot_content(&format!("{number:02}"), SlotState::Staged));
-        slots.apply(Slot::A, SlotTransition::MarkBad { verdict: "hung".into() }).unwrap();
-        assert_eq!(slots.verdicts.len(), MAX_VERDICTS.min(number + 1));
-    }
-    assert!(!slots.verdicts.contains_key("00"));
+    ["1.36.0-0", "1.37.0-0", "1.36.0-0"].iter().for_each(|text| slots.raise_lowest_allowed(text.parse().unwrap()));
+    assert_eq!(slots.lowest_allowed, "1.37.0-0".parse().ok());
 }
 
 #[test]
 fn damaged_or_newer_slot_table_is_rejected() {
     let mut slots = Slots::default();
-    slots.slots.insert(Slot::A, slot_content("aa", SlotState::Committed));
-    slots.current = Some(Slot::A);
-    let bytes = serialize_slots(&slots);
-    let text = String::from_utf8(bytes.clone()).unwrap();
-    assert_eq!(parse_slots(&bytes), Ok(slots));
-    let flipped = text.replace("\"aa\"", "\"ab\"");
-    assert!(parse_slots(flipped.as_bytes()).unwrap_err().to_string().contains("expected the checksum"));
-    let later = text.replace("\"format\": 1", "\"format\": 2");
-    assert!(parse_slots(later.as_bytes()).unwrap_err().to_string().contains("expected format 1, found 2"));
-    for length in 0..bytes.len() - 1 {
-        assert!(parse_slots(&bytes[..length]).is_err(), "cut at {length}");
-    }
+    run_events(&mut slots, Slot::A, 2, &[Request, Start]);
+    let text = String::from_utf8(serialize_slots(&slots)).unwrap();
+    let edited = text.replace("\"trial\"", "\"committed\"");
+    assert!(parse_slots(edited.as_bytes()).unwrap_err().to_string().contains("expected the checksum"));
+    let later = text.replace("\"format\": 2", "\"format\": 3");
+    assert_eq!(parse_slots(later.as_bytes()), Err(SlotTableError::NewerFormat { format: 3 }));
+    assert!((0..text.len() - 1).all(|length| parse_slots(&text.as_bytes()[..length]).is_err()));
+}
+
+fn wrap_table(format: u32, table: &str) -> Vec<u8> {
+    format!(r#"{{"format":{format},"sha256":"{}","table":{table}}}"#, Digest(Sha256::digest(table).into())).into()
 }
 
 #[test]
-fn discarded_release_is_staged_again_without_force() {
-    let mut slots = Slots::default();
-    slots.slots.insert(Slot::A, slot_content("d2", SlotState::Committed));
-    slots.current = Some(Slot::A);
-    slots.apply(Slot::A, SlotTransition::Discard { damage: "a block".into() }).unwrap();
-    assert_eq!((slots.current, slots.verdicts.len()), (None, 0));
-    slots.apply(Slot::A, SlotTransition::Stage { digest: "d2".into(), version: "2".into(), force: false }).unwrap();
+fn table_of_the_first_format_is_read() {
+    let file = wrap_table(1, r#"{"slots":{},"current":null,"verdicts":{},"lowest_allowed":"1.37.0-0"}"#);
+    assert_eq!(parse_slots(&file).unwrap().lowest_allowed, "1.37.0-0".parse().ok());
 }
 
 #[test]
-fn commits_only_raise_the_lowest_allowed_release() {
+fn fields_of_a_later_release_survive_a_change() {
     let mut slots = Slots::default();
-    let commits = [
-        ("1.37.0-0", "1.37.0-0"),
-        ("1.36.0-0", "1.37.0-0"),
-        ("1.37.0-1", "1.37.0-1"),
-        ("1.37.1-0", "1.37.1-0"),
-        ("1.38.0-2", "1.38.0-2"),
-        ("1.38.0-1", "1.38.0-2"),
-    ];
-    for (limit, expected) in commits {
-        slots.slots.insert(Slot::A, slot_content("a", SlotState::Trial { tries: 1 }));
-        slots.apply(Slot::A, SlotTransition::Commit { lowest_allowed: parse_version(limit) }).unwrap();
-        assert_eq!(slots.lowest_allowed, Some(parse_version(expected)));
-    }
-    slots.slots.insert(Slot::A, slot_content("a", SlotState::Trial { tries: 0 }));
-    slots.apply(Slot::A, SlotTransition::Commit { lowest_allowed: parse_version("1.39.0-0") }).unwrap_err();
-    assert_eq!(slots.lowest_allowed, Some(parse_version("1.38.0-2")), "a rejected commit does not raise the limit");
-    assert_eq!(parse_slots(&serialize_slots(&slots)), Ok(slots));
+    run_events(&mut slots, Slot::A, 2, &[Request]);
+    let mut table = json!(slots);
+    (table["later"], table["slots"]["A"]["later"]) = (json!([1]), json!(2));
+    let mut slots = parse_slots(&wrap_table(TABLE_FORMAT, &table.to_string())).unwrap();
+    apply(&mut slots, Slot::A, Start).unwrap();
+    let file: Value = serde_json::from_slice(&serialize_slots(&slots)).unwrap();
+    assert_eq!((&file["table"]["later"], &file["table"]["slots"]["A"]["later"]), (&json!([1]), &json!(2)));
 }
 
-/// Combines every reason why a release can't be used with every state of its file, and shows the resulting action.
 #[test]
 fn release_is_given_up_only_on_proof() {
-    let (path, error) = (|| "/f".to_owned(), || io::Error::from_raw_os_error(5));
-    let rejection = compatibility::IncompatibleReleaseError::BelowLowestAllowed {
-        version: parse_version("1.36.0-1"),
-        lowest_allowed: parse_version("1.37.0-0"),
-    };
-    let unusable = [
-        ("no digest", UnusableReleaseError::NoDigest),
-        ("not readable", UnusableReleaseError::Read { path: path(), error: ReleaseReadError::Io(error()) }),
-        ("signed nonsense", UnusableReleaseError::Read { path: path(), error: SignatureError::Mismatch.into() }),
-        (
-            "unknown key",
-            UnusableReleaseError::Read { path: path(), error: SignatureError::UnknownKey { trusted: vec![] }.into() },
-        ),
-        ("later format", UnusableReleaseError::Read { path: path(), error: ManifestError::Format(2).into() }),
-        ("not for here", UnusableReleaseError::NotAllowed(rejection)),
-        ("bad block", UnusableReleaseError::VerityRead { path: path(), offset: 0, length: 1, error: error() }),
-        ("no mount", UnusableReleaseError::Mount { path: path(), error: error() }),
-        ("uncounted", UnusableReleaseError::TryNotCounted("full".into())),
+    let errors: [(ReleaseReadError, bool); 5] = [
+        (std::io::Error::from_raw_os_error(5).into(), false),
+        (SignatureError::UnknownKey { trusted: vec![] }.into(), false),
+        (std::io::Error::from_raw_os_error(2).into(), true),
+        (SignatureError::Mismatch.into(), true),
+        (ReleaseReadError::Block { offset: 0 }, true),
     ];
-    let files = [
-        None,
-        Some(StagedFileState::Unchanged),
-        Some(StagedFileState::Changed),
-        Some(StagedFileState::Missing),
-        Some(StagedFileState::Unreadable),
-    ];
-    let mut table = String::new();
-    for (name, unusable) in &unusable {
-        for file in &files {
-            let note = if unusable.needs_file_check() { "" } else { " (file not checked)" };
-            let state = file.as_ref().map_or("-".to_owned(), |file| format!("{file:?}"));
-            table += &format!("{name:<16} {state:<11}-> {:?}{note}\n", unusable.action(file.as_ref()));
-        }
+    for (error, is_proof) in errors {
+        let state = StagedFileState::from(UnusableReleaseError::Read { path: String::new(), error });
+        assert_eq!(matches!(state, StagedFileState::Damaged(_)), is_proof, "{state:?}");
     }
-    insta::assert_snapshot!(table);
 }
 
-fn any_transition() -> impl Strategy<Value = SlotTransition> {
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    Upgrade {
+        build: u8,
+        reboot: bool,
+        force: bool,
+    },
+    Rollback,
+    /// The supervisor runs one task.
+    Supervise {
+        is_disturbed: bool,
+    },
+    PowerCut,
+    Damage(Slot),
+}
+
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        ("[a-c]", any::<bool>()).prop_map(|(digest, force)| SlotTransition::Stage {
-            digest,
-            version: "v".into(),
-            force
-        }),
-        Just(SlotTransition::BeginTrial),
-        Just(SlotTransition::CountTry),
-        (0..4_u32).prop_map(|minor| SlotTransition::Commit {
-            lowest_allowed: ReleaseVersion { major: 1, minor, patch: 0, build: 0 }
-        }),
-        "[a-z]{1,4}".prop_map(|damage| SlotTransition::Discard { damage }),
-        "[a-z]{1,4}".prop_map(|verdict| SlotTransition::MarkBad { verdict }),
+        4 => (2..8_u8, any::<bool>(), prop::bool::weighted(0.2)).prop_map(|(build, reboot, force)| Action::Upgrade { build, reboot, force }),
+        12 => prop::bool::weighted(0.2).prop_map(|is_disturbed| Action::Supervise { is_disturbed }),
+        1 => Just(Action::Rollback),
+        2 => Just(Action::PowerCut),
+        1 => prop::sample::select(&Slot::ALL[..]).prop_map(Action::Damage),
     ]
+}
+
+/// A machine on which releases with an odd build number are broken. It remembers by itself what the table must know.
+struct SimulatedMachine {
+    slots: Slots,
+    active: ReleaseLocation,
+    passed: BTreeSet<Digest>,
+    condemned: BTreeSet<Digest>,
+}
+
+impl SimulatedMachine {
+    fn act(&mut self, action: Action) {
+        match action {
+            Action::Upgrade { build, reboot, force } if choose_task(&self.slots, self.active).is_none() => {
+                let slot = self.slots.choose_free_slot(self.active);
+                let staged =
+                    stage(&mut self.slots, slot, build, UpgradeOptions { reboot, force, ..UpgradeOptions::DEFAULT });
+                assert_eq!(staged.is_ok(), force || !self.condemned.contains(&Digest([build; 32])));
+                assert!(staged.is_err() || self.record(slot, Request));
+            }
+            Action::Rollback => {
+                _ = choose_rollback(&self.slots, self.active).map(|(slot, event)| self.record(slot, event))
+            }
+            Action::Supervise { is_disturbed } => self.supervise(is_disturbed),
+            Action::PowerCut => self.boot(),
+            Action::Damage(slot) if self.slots.state(slot).is_some() => _ = self.record(slot, Discard),
+            Action::Upgrade { .. } | Action::Damage(_) => {}
+        }
+        assert!(self.slots.verdicts.keys().eq(&self.condemned), "no verdict is forgotten or invented");
+        assert!(self.slots.slots.values().filter(|content| content.state.is_upgrading()).count() <= 1);
+        assert!(self.slots.current.is_none_or(|slot| self.slots.state(slot) == Some(SlotState::Committed)));
+    }
+
+    fn supervise(&mut self, is_disturbed: bool) {
+        let (slot, event) = match choose_task(&self.slots, self.active) {
+            None => return,
+            Some(SupervisorTask::Return(_)) => return self.return_to(list_committed_releases(&self.slots)[0].0),
+            Some(SupervisorTask::BeginTrial(slot)) => {
+                (slot, if self.slots.slots[&slot].options.reboot { Schedule } else { Start })
+            }
+            Some(SupervisorTask::RecordInterruption(slot)) => (slot, Interrupt),
+            Some(SupervisorTask::JudgeTrial(slot) | SupervisorTask::JudgeSuspect(slot)) if is_disturbed => {
+                (slot, Interrupt)
+            }
+            Some(SupervisorTask::JudgeTrial(slot)) => {
+                (slot, if self.slots.slots[&slot].version.build % 2 == 1 { Fail } else { Commit })
+            }
+            Some(SupervisorTask::JudgeSuspect(slot)) => (slot, Condemn),
+        };
+        assert!(self.record(slot, event), "the table allows {event}");
+        if event == Schedule {
+            self.boot();
+        }
+    }
+
+    fn boot(&mut self) {
+        assert_eq!(parse_slots(&serialize_slots(&self.slots)).as_ref(), Ok(&self.slots));
+        let candidates = list_boot_candidates(&self.slots);
+        assert_eq!(candidates.last().unwrap().0, ReleaseLocation::Factory, "there is always something to run");
+        match candidates[0].0 {
+            ReleaseLocation::Slot(slot) if self.slots.state(slot) == Some(SlotState::NextBoot) => {
+                assert!(self.record(slot, Start))
+            }
+            location => self.return_to(location),
+        }
+    }
+
+    fn return_to(&mut self, location: ReleaseLocation) {
+        if let ReleaseLocation::Slot(slot) = location {
+            let digest = &self.slots.slots[&slot].digest;
+            assert!(self.passed.contains(digest) && !self.condemned.contains(digest), "only a committed release");
+        }
+        self.active = location;
+    }
+
+    fn record(&mut self, slot: Slot, event: SlotEvent) -> bool {
+        let digest = self.slots.slots[&slot].digest;
+        match apply(&mut self.slots, slot, event).map(|()| event) {
+            Err(_) => return false,
+            Ok(Start) => self.active = ReleaseLocation::Slot(slot),
+            Ok(Commit) => _ = (self.passed.insert(digest), self.condemned.remove(&digest)),
+            Ok(Condemn | RollBack) => _ = self.condemned.insert(digest),
+            Ok(_) => {}
+        }
+        true
+    }
 }
 
 proptest! {
     #[test]
-    fn invariants_hold_after_any_sequence(steps in prop::collection::vec((any::<bool>(), any_transition()), 0..40)) {
-        let mut slots = Slots::default();
-        for (is_slot_a, transition) in steps {
-            let (committed, limit) = (slots.current, slots.lowest_allowed);
-            let slot = if is_slot_a { Slot::A } else { Slot::B };
-            let gives_up = matches!(transition, SlotTransition::MarkBad { .. } | SlotTransition::Discard { .. });
-            let result = slots.apply(slot, transition);
-            let trials = Slot::ALL.into_iter().filter(|slot| matches!(slots.state(*slot), Some(SlotState::Trial { .. })));
-            prop_assert!(trials.count() <= 1, "one trial at a time");
-            if let Some(current) = slots.current {
-                prop_assert_eq!(slots.state(current), Some(&SlotState::Committed), "the current slot is committed");
-            }
-            if committed.is_some() && !(gives_up && result.is_ok()) {
-                prop_assert!(slots.current.is_some(), "only marking bad and discarding remove a committed release");
-            }
-            prop_assert!(slots.lowest_allowed >= limit, "the limit never falls");
-            let choice = choose_release(&slots);
-            prop_assert_eq!(choice.candidates.last().map(|(location, _)| *location), Some(ReleaseLocation::Factory), "the factory release is the last candidate");
-            prop_assert_eq!(parse_slots(&serialize_slots(&slots)), Ok(slots.clone()), "the table is read back as it was written");
-        }
-    }
-
-    #[test]
-    fn boots_in_a_row_end_at_a_committed_release(tries in 0..=MAX_TRIES) {
-        let mut slots = Slots::default();
-        slots.slots.insert(Slot::A, slot_content("a", SlotState::Committed));
-        slots.current = Some(Slot::A);
-        slots.slots.insert(Slot::B, slot_content("b", SlotState::Trial { tries }));
-        for _ in 0..=MAX_TRIES {
-            match choose_release(&slots).trial_update {
-                Some((slot, TrialUpdate::CountTry)) => slots.apply(slot, SlotTransition::CountTry).unwrap(),
-                Some((slot, TrialUpdate::Exhausted)) => {
-                    slots.apply(slot, SlotTransition::MarkBad { verdict: "tries used up".into() }).unwrap();
-                }
-                None => break,
-            }
-        }
-        prop_assert_eq!(choose_release(&slots).candidates[0].0, ReleaseLocation::Slot(Slot::A));
+    fn invariants_hold_after_any_sequence(actions in prop::collection::vec(any_action(), 0..80), is_disturbed: bool) {
+        let (slots, passed, condemned) = Default::default();
+        let mut machine = SimulatedMachine { slots, active: ReleaseLocation::Factory, passed, condemned };
+        actions.into_iter().for_each(|action| machine.act(action));
+        (0..12).for_each(|_| machine.act(Action::Supervise { is_disturbed }));
+        prop_assert_eq!(choose_task(&machine.slots, machine.active), None, "a machine that is left alone comes to rest");
     }
 }

@@ -61,7 +61,8 @@ fn kernel_command_line_accepts_every_kind_of_value() {
 #[test]
 fn every_example_of_the_settings_table_is_valid() {
     for key in crate::settings::keys::KEYS.iter().filter(|key| !key.example.starts_with('(')) {
-        let outcome = describe_command_line(&format!("kubeboot.{}={}", key.name, key.example));
+        let role = if key.name == "restore" { "kubeboot.role=init " } else { "" };
+        let outcome = describe_command_line(&format!("{role}kubeboot.{}={}", key.name, key.example));
         assert!(outcome.contains(&format!("{} from kernel command line", key.name)), "{outcome}");
     }
 }

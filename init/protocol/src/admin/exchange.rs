@@ -2,9 +2,14 @@
 
 use model::codec::DecodeError;
 use model::exit::Exit;
+use model::upgrade::source::ReleaseSource;
 
 use crate::admin::frame::{Frame, RequestError, max_length};
+use crate::admin::maintenance::MaintenanceRequest;
 use crate::admin::request::AdminRequest;
+
+/// Most bytes that a node may ask for at once: more than the tail of the largest release.
+const MAX_FETCH_LENGTH: u64 = 8 << 20;
 
 /// Why the answer to a request can't be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +47,8 @@ pub enum ClientEvent<'a> {
 pub enum ClientStep {
     /// Takes a part of the answer. An empty part only says that the node is still working.
     Data(Vec<u8>),
+    /// Sends this part of the file that the request offers.
+    Upload { offset: u64, length: usize },
     /// Ends the command with this exit code: the answer is complete.
     Done(u8),
     /// Reports that the node did not carry out the request.
@@ -56,6 +63,8 @@ pub struct ClientExchange {
     max_answer_length: u64,
     /// How many more bytes the answer may have. `None` once it has ended.
     remaining: Option<u64>,
+    /// How many more bytes the node may ask for.
+    upload_budget: u64,
 }
 
 impl ClientExchange {
@@ -66,7 +75,14 @@ impl ClientExchange {
     /// The request does not fit in a frame.
     pub fn start(request: &AdminRequest, max_answer_length: u64) -> Result<(Self, Vec<u8>), DecodeError> {
         let frame = Frame::Request(request.to_json()).encode()?;
-        Ok((ClientExchange { max_answer_length, remaining: Some(max_answer_length) }, frame))
+        let upload_budget = match request {
+            // The node reads the end of the file first, and some of it again.
+            AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
+                source: ReleaseSource::Upload { length }, ..
+            }) => length.saturating_mul(2),
+            _ => 0,
+        };
+        Ok((ClientExchange { max_answer_length, remaining: Some(max_answer_length), upload_budget }, frame))
     }
 
     /// The longest frame that the client reads now, in bytes; 0 once the answer has ended.
@@ -90,6 +106,13 @@ impl ClientExchange {
                 }
                 None => ClientStep::Invalid(AnswerError::TooLong(self.max_answer_length)),
             },
+            Ok(Frame::Fetch { offset, length })
+                if (1..=self.upload_budget.min(MAX_FETCH_LENGTH)).contains(&length.into()) =>
+            {
+                self.upload_budget -= u64::from(length);
+                self.remaining = Some(remaining);
+                ClientStep::Upload { offset: offset.into(), length: length as usize }
+            }
             Ok(Frame::Done(code)) => ClientStep::Done(code),
             Ok(Frame::Failed(error)) => ClientStep::Failed(error),
             Ok(other) => ClientStep::Invalid(AnswerError::UnexpectedFrame(other.name())),

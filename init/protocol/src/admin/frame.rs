@@ -44,6 +44,8 @@ pub enum Frame {
     Done(u8),
     /// Kind 4: the node did not carry out the request.
     Failed(RequestError),
+    /// Kind 5: the node asks for a part of the file that the request offers. The client sends it as [`Frame::Data`].
+    Fetch { offset: u32, length: u32 },
 }
 
 /// Why a node did not carry out a request: an [`ErrorReport`] for the user, and the command's exit code.
@@ -116,6 +118,9 @@ impl Frame {
         let (kind, max, body) = match self {
             Frame::Request(body) => (1, max_length::REQUEST, body.clone()),
             Frame::Data(body) => (2, max_length::DATA, body.clone()),
+            Frame::Fetch { offset, length } => {
+                (5, HEADER_LENGTH + 8, [offset.to_be_bytes(), length.to_be_bytes()].concat())
+            }
             Frame::Done(code) => (3, HEADER_LENGTH + 1, vec![*code]),
             Frame::Failed(error) => {
                 let json = serde_json::to_vec(&error.clone().truncated()).expect("texts and a number");
@@ -155,6 +160,12 @@ impl Frame {
                 let error: Result<RequestError, _> = serde_json::from_slice(&read_body(max_length::FAILED)?);
                 error.map(|error| Frame::Failed(error.truncated())).map_err(|_| DecodeError::InvalidForm("error"))
             }
+            5 => match body.as_chunks() {
+                ([offset, length], []) => {
+                    Ok(Frame::Fetch { offset: u32::from_be_bytes(*offset), length: u32::from_be_bytes(*length) })
+                }
+                _ => Err(DecodeError::InvalidForm("range")),
+            },
             value => Err(DecodeError::UnknownValue { field: "kind", value }),
         }
     }
@@ -166,6 +177,7 @@ impl Frame {
             Frame::Data(_) => "data",
             Frame::Done(_) => "done",
             Frame::Failed(_) => "failed",
+            Frame::Fetch { .. } => "fetch",
         }
     }
 }

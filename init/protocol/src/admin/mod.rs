@@ -7,12 +7,14 @@
 //! Invariants:
 //! - A frame is read only if it is allowed in the current state and no longer than its kind allows.
 //! - The client validates the whole request before it sends it, and the node does so again before it acts.
-//! - An answer contains no secret: logs and support bundles are redacted before they leave the machine.
+//! - An answer contains no secret: logs and support bundles are redacted before they leave the machine, and
+//!   backups are encrypted.
 
 pub mod exchange;
 pub mod frame;
 pub mod key_line;
 pub mod known_clusters;
+pub mod maintenance;
 pub mod objects;
 pub mod private_key_file;
 pub mod redact;

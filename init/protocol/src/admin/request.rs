@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::frame::RequestError;
 use crate::admin::key_line::{AdminKeyLine, MAX_LINE_LENGTH};
+use crate::admin::maintenance::MaintenanceRequest;
 use crate::admin::{ADMIN_REQUEST_TIMEOUT, user};
 
 /// Longest certificate signing request, in bytes.
@@ -148,11 +149,13 @@ pub enum AdminRequest {
     /// Lists the addresses of the control planes. A client sends this to a worker instead of a request that workers
     /// don't serve, so the worker learns nothing of that request.
     ControlPlanes {},
+    /// Upgrades, restarts or backs up the machine.
+    Maintenance(MaintenanceRequest),
 }
 
 impl AdminRequest {
     /// Whether a worker serves the request too. The client must send nothing else to a worker; these requests have
-    /// no secrets, and nobody could use them elsewhere.
+    /// no secrets that the worker does not need, and nobody could use them elsewhere.
     pub fn is_allowed_on_workers(&self) -> bool {
         match self {
             AdminRequest::Status { .. }
@@ -172,6 +175,16 @@ impl AdminRequest {
             | AdminRequest::UserRevoke { .. }
             | AdminRequest::NodeRemove { .. }
             | AdminRequest::NodeFreeName { .. } => false,
+            AdminRequest::Maintenance(request) => request.is_allowed_on_workers(),
+        }
+    }
+
+    /// Whether a control plane must ask the API server who the admins are. Otherwise the last known list is enough,
+    /// because the request concerns the machine alone, or is needed when no API server answers.
+    pub fn needs_current_admins(&self) -> bool {
+        match self {
+            AdminRequest::Maintenance(request) => matches!(request, MaintenanceRequest::Backup {}),
+            other => !other.is_allowed_on_workers(),
         }
     }
 
@@ -227,6 +240,7 @@ impl AdminRequest {
                 add(&format_option("--ttl", &format_lifetime(*ttl), &format_lifetime(DEFAULT_USER_TTL)));
                 add(flag("--allow-reserved", *allow_reserved));
             }
+            AdminRequest::Maintenance(request) => add(&request.command_line()),
             AdminRequest::UserList {} => add("user list"),
             AdminRequest::UserRevoke { name } => add(&format!("user revoke {}", quote_for_shell(name))),
             AdminRequest::Members {} | AdminRequest::ControlPlanes {} => add("members"),
@@ -243,12 +257,15 @@ impl AdminRequest {
         parts.join(" ")
     }
 
-    /// Returns the longest duration of the connection for this request. For a node removal, it includes the time
+    /// Returns the longest duration of the connection for this request. For a drain, it includes the time
     /// that pods have to move.
     pub fn session_timeout(&self) -> Duration {
         match self {
             AdminRequest::NodeRemove { drain_timeout: Some(seconds), .. } => {
                 ADMIN_REQUEST_TIMEOUT + Duration::from_secs(*seconds)
+            }
+            AdminRequest::Maintenance(MaintenanceRequest::Node { drain_timeout: Some(seconds), .. }) => {
+                ADMIN_REQUEST_TIMEOUT + Duration::from_secs((*seconds).into())
             }
             _ => ADMIN_REQUEST_TIMEOUT,
         }
@@ -330,6 +347,7 @@ impl AdminRequest {
                 check_certificate_request(certificate_request)?;
                 user.validate().or_else(|(why, fix)| reject(why, fix))
             }
+            AdminRequest::Maintenance(request) => request.validate().or_else(|(why, fix)| reject(why, fix)),
             AdminRequest::UserRevoke { name } => match user::is_valid_name(name) {
                 true => Ok(()),
                 false => reject("this is not a valid user name".to_owned(), "take it from: kubeboot user list"),
@@ -379,6 +397,7 @@ impl AdminRequest {
             AdminRequest::NodeRemove { .. } => "The node was not removed",
             AdminRequest::NodeFreeName { .. } => "The name was not freed",
             AdminRequest::ControlPlanes {} => "The control planes can't be shown",
+            AdminRequest::Maintenance(request) => request.failure_summary(),
         }
     }
 }
@@ -410,6 +429,7 @@ impl std::fmt::Display for AdminRequest {
             AdminRequest::NodeRemove { name, drain_timeout: Some(_) } => format!("node remove {name}"),
             AdminRequest::NodeRemove { name, drain_timeout: None } => format!("node remove {name} without drain"),
             AdminRequest::ControlPlanes {} => "control-planes".to_owned(),
+            AdminRequest::Maintenance(request) => request.command_line(),
         };
         f.write_str(replace_control_characters(&text).trim_end())
     }

@@ -15,10 +15,7 @@ const MAX_SUGGESTED_CONTROL_PLANES: usize = 3;
 /// `control_planes` are the addresses that it knows.
 pub fn reject_on_worker(name: &str, request: &AdminRequest, control_planes: &[IpAddr]) -> RequestError {
     let command = replace_control_characters(&request.command_line());
-    let reason = format!(
-        "{} is a worker, which only shows its own status, logs, support bundle and members",
-        replace_control_characters(name)
-    );
+    let reason = format!("{} is a worker, which answers only requests about itself", replace_control_characters(name));
     let suggest = |address: &IpAddr| format!("kubeboot --node {address} {command}");
     let suggestions: Vec<String> = control_planes.iter().take(MAX_SUGGESTED_CONTROL_PLANES).map(suggest).collect();
     let mut error = RequestError::new(Exit::BadInput, request.failure_summary(), reason, "");

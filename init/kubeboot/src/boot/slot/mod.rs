@@ -1,25 +1,19 @@
-//! `kubeboot slot`: chooses the release to boot, checks it, counts the try, and mounts it.
+//! `kubeboot slot`: chooses the release to boot, checks it, records the start of a trial, and mounts it.
 //!
 //! It runs from the OS image, never from a release, so that it can leave a bad release behind.
 
-mod table;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use model::exit::Exit;
-use model::release::compatibility::{self, IncompatibleReleaseError};
-use model::release::manifest::VerityParameters;
-use model::release::{ReleaseKeys, ReleaseVersion, VerifiedRelease};
+use model::release::compatibility::IncompatibleReleaseError;
 use model::slots::{
-    self, ActiveRelease, CheckedBy, ReleaseLocation, SkippedRelease, Slot, SlotTransition, StagedFileState,
-    TrialUpdate, UnusableReleaseError,
+    self, ActiveRelease, ReleaseLocation, SkippedRelease, SlotEvent, SlotState, Slots, UnusableReleaseError,
 };
 use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
-use table::SlotTableFile;
 use tracing::{error, info, warn};
 
 use crate::host::error::{Context, HostError};
@@ -27,14 +21,15 @@ use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, release_mount, releases};
 use crate::host::root::SystemRoot;
+use crate::host::upgrade::release_store::{self, ReleaseStore, StoredRelease};
+use crate::host::upgrade::slot_table;
 use crate::host::{clock, files};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}
 
-/// A function that mounts the release in a file. Tests pass their own.
-type MountRelease<'a> =
-    &'a mut dyn FnMut(ReleaseLocation, &Path, &VerityParameters) -> Result<(), UnusableReleaseError>;
+/// A function that mounts a release and returns its mount point. Tests pass their own.
+type MountRelease<'a> = &'a mut dyn FnMut(&StoredRelease) -> Result<PathBuf, UnusableReleaseError>;
 
 pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
@@ -43,7 +38,7 @@ pub fn run(_: &Args) -> Exit {
         return Exit::Success;
     }
     let start = clock::monotonic();
-    match activate_release(&root, &mut |location, file, verity| mount_release(&root, location, file, verity)) {
+    match activate_release(&root, &mut |release| release_mount::mount_release(&root, release)) {
         Ok(active) => {
             let step = format!("mount release {} from {}: {}", active.version, active.location, active.reason);
             let took = clock::monotonic().saturating_sub(start);
@@ -66,38 +61,23 @@ pub fn run(_: &Args) -> Exit {
 fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<ActiveRelease, HostError> {
     files::create_directory(&root.path(paths::RUN), 0o755).context(format!("can't make {}", paths::RUN))?;
     let boot = count_boot(root);
-    let keys = releases::load_release_keys(root)?;
-    let os_level = releases::read_os_level(root)?;
-    let mut activator = ReleaseActivator { root, table: SlotTableFile::load(root, &keys), keys, os_level, mount };
-    let choice = slots::choose_release(&activator.table.slots);
-    let trial = match choice.trial_update {
-        Some((slot, TrialUpdate::CountTry)) => Some(slot),
-        Some((slot, TrialUpdate::Exhausted)) => {
-            // If this can't be written, the boot continues: the next boot reads the same number of tries and decides
-            // the same.
-            activator.record_transition(
-                slot,
-                SlotTransition::MarkBad { verdict: format!("not healthy in {} boots", slots::MAX_TRIES) },
-            );
-            None
-        }
-        None => None,
-    };
+    let store = ReleaseStore::open(root)?;
+    let slots = load_slots(root, &store);
     let mut skipped = Vec::new();
-    for (location, reason) in choice.candidates {
-        match activator.activate(location, trial) {
-            Ok(release) => {
-                activator.raise_lowest_release(location, release.manifest.lowest_allowed);
+    for (location, reason) in slots::list_boot_candidates(&slots) {
+        match check_and_mount(root, &store, &slots, location, mount) {
+            Ok((release, mount_point)) => {
                 let skipped = skipped.iter().map(describe_skipped).collect();
-                let active = build_active_release(location, reason, &release, boot, skipped);
-                let text = serde_json::to_vec_pretty(&active)?;
-                files::write_volatile(&root.path(paths::ACTIVE_RELEASE), &text, 0o644)
-                    .context(format!("can't write {}", paths::ACTIVE_RELEASE))?;
+                let active = ActiveRelease { skipped, ..release.to_active_release(reason, boot) };
+                update_table(root, &release);
+                release_store::activate_release(root, &mount_point, &active)?;
                 return Ok(active);
             }
             Err(error) => {
                 warn!("{location} can't be used: {error}");
-                activator.record_failure(location, &error);
+                if let ReleaseLocation::Slot(slot) = location {
+                    store.verify_copy((slot, slots.slots[&slot].digest));
+                }
                 skipped.push((location, error));
             }
         }
@@ -105,84 +85,49 @@ fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<Active
     Err(HostError::unexpected(explain_no_usable_release(&skipped)))
 }
 
-/// Tries one release after the other until one is mounted.
-struct ReleaseActivator<'a> {
-    root: &'a SystemRoot,
-    table: SlotTableFile<'a>,
-    keys: ReleaseKeys,
-    /// The OS image's interface level, which a release must support.
-    os_level: u32,
-    mount: MountRelease<'a>,
+/// Reads the slot table. Without one, only the factory release remains. It must not be older than any genuine release
+/// on `/var` allows, because that release may have been committed.
+fn load_slots(root: &SystemRoot, store: &ReleaseStore) -> Slots {
+    slot_table::read_slots(root).unwrap_or_else(|error| {
+        warn!("only the factory release can be used: {error}");
+        let mut slots = Slots::default();
+        match releases::find_lowest_allowed_release(root, &store.keys) {
+            Ok(lowest_allowed) => slots.lowest_allowed = lowest_allowed,
+            Err(error) => warn!("can't list {}: {error}", paths::RELEASES),
+        }
+        slots
+    })
 }
 
-impl ReleaseActivator<'_> {
-    /// Checks a release and mounts it. If the slot is on trial, its try is counted between the two: a release that
-    /// this OS image can't run was not tried, and the mount itself may crash the boot.
-    fn activate(
-        &mut self,
-        location: ReleaseLocation,
-        trial: Option<Slot>,
-    ) -> Result<VerifiedRelease, UnusableReleaseError> {
-        let file = self.release_file(location).ok_or(UnusableReleaseError::NoDigest)?;
-        let release = releases::open_release(&file, &self.keys)
-            .map_err(|error| UnusableReleaseError::Read { path: file.display().to_string(), error })?;
-        if let Some(rejection) =
-            compatibility::find_boot_errors(&release.manifest, self.os_level, self.lowest_release()).into_iter().next()
-        {
-            return Err(UnusableReleaseError::NotAllowed(rejection));
-        }
-        if let Some(slot) = trial.filter(|slot| location == ReleaseLocation::Slot(*slot)) {
-            self.table
-                .apply_transition(slot, SlotTransition::CountTry)
-                .map_err(|error| UnusableReleaseError::TryNotCounted(error.to_string()))?;
-        }
-        (self.mount)(location, &file, &release.manifest.verity)?;
-        Ok(release)
+/// Records the start of a trial between the check and the mount: the mount itself may crash the boot.
+fn check_and_mount(
+    root: &SystemRoot,
+    store: &ReleaseStore,
+    slots: &Slots,
+    location: ReleaseLocation,
+    mount: MountRelease<'_>,
+) -> Result<(StoredRelease, PathBuf), UnusableReleaseError> {
+    let release = store.check_release(slots, location)?;
+    if let ReleaseLocation::Slot(slot) = location
+        && slots.state(slot) == Some(SlotState::NextBoot)
+    {
+        slot_table::record_event(root, (slot, release.verified.digest), SlotEvent::Start, "the machine has booted it")
+            .map_err(|error| UnusableReleaseError::TrialNotRecorded(error.to_string()))?;
     }
+    mount(&release).map(|mount_point| (release, mount_point))
+}
 
-    /// Records in the slot table what follows from a release that can't be used.
-    fn record_failure(&mut self, location: ReleaseLocation, error: &UnusableReleaseError) {
-        let ReleaseLocation::Slot(slot) = location else { return };
-        let file = error.needs_file_check().then(|| self.inspect_file(slot));
-        if let Some(transition) = error.action(file.as_ref()).transition(error) {
-            self.record_transition(slot, transition);
+/// Repairs a damaged copy of the table. A factory release also raises the lowest allowed release: it has no trial, and
+/// from now on its programs may change the format of the data. After an error, the next boot tries again.
+fn update_table(root: &SystemRoot, release: &StoredRelease) {
+    let updated = slot_table::update_slots(root, |slots| {
+        if release.location == ReleaseLocation::Factory {
+            slots.raise_lowest_allowed(release.verified.manifest.lowest_allowed);
         }
-    }
-
-    /// Raises the lowest allowed release once the factory release is mounted. The factory release has no trial, and
-    /// from now on its programs may change the format of the data. For a slot, committing its release does this.
-    fn raise_lowest_release(&mut self, location: ReleaseLocation, lowest_allowed: ReleaseVersion) {
-        // If this can't be written, the next boot tries again. Running no release at all would help nobody.
-        if location == ReleaseLocation::Factory
-            && let Err(error) = self.table.raise_lowest_release(lowest_allowed)
-        {
-            warn!("{error}");
-        }
-    }
-
-    fn record_transition(&mut self, slot: Slot, transition: SlotTransition) {
-        if let Err(error) = self.table.apply_transition(slot, transition) {
-            warn!("{error}");
-        }
-    }
-
-    fn lowest_release(&self) -> Option<ReleaseVersion> {
-        self.table.slots.lowest_allowed
-    }
-
-    fn inspect_file(&self, slot: Slot) -> StagedFileState {
-        match (self.release_file(ReleaseLocation::Slot(slot)), self.table.slots.slots.get(&slot)) {
-            (Some(file), Some(content)) => releases::check_staged_file(&file, &content.digest),
-            _ => StagedFileState::Missing,
-        }
-    }
-
-    /// Returns the path of the release's file, or `None` if the digest in the slot table is not a valid file name.
-    fn release_file(&self, location: ReleaseLocation) -> Option<PathBuf> {
-        let ReleaseLocation::Slot(slot) = location else { return Some(self.root.path(paths::FACTORY_RELEASE)) };
-        let digest = &self.table.slots.slots.get(&slot)?.digest;
-        let is_valid = digest.len() == 64 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_valid.then(|| self.root.path(paths::RELEASES).join(format!("{digest}.release")))
+        Ok(())
+    });
+    if let Err(error) = updated {
+        warn!("{error}");
     }
 }
 
@@ -210,23 +155,6 @@ fn count_boot(root: &SystemRoot) -> u64 {
     boot
 }
 
-/// Mounts a release. The factory release is not read completely first, as a slot's is: it lies in the image's root,
-/// which dm-verity protects, and if a block is bad, no other release is left to try.
-fn mount_release(
-    root: &SystemRoot,
-    location: ReleaseLocation,
-    file: &Path,
-    verity: &VerityParameters,
-) -> Result<(), UnusableReleaseError> {
-    let target = root.path(paths::RELEASE_MOUNT);
-    let failed = |error: io::Error| UnusableReleaseError::Mount { path: file.display().to_string(), error };
-    files::create_directory(&target, 0o755).map_err(failed)?;
-    match location {
-        ReleaseLocation::Factory => release_mount::mount_release_file(file, &target).map_err(failed),
-        ReleaseLocation::Slot(_) => release_mount::mount_with_verity(file, verity, &target),
-    }
-}
-
 fn describe_skipped((location, error): &(ReleaseLocation, UnusableReleaseError)) -> SkippedRelease {
     SkippedRelease { location: *location, reason: error.to_string() }
 }
@@ -248,26 +176,4 @@ fn explain_no_usable_release(skipped: &[(ReleaseLocation, UnusableReleaseError)]
          data on /var is unchanged). Reasons: {}",
         reasons.join("; ")
     )
-}
-
-fn build_active_release(
-    location: ReleaseLocation,
-    reason: String,
-    release: &VerifiedRelease,
-    boot_count: u64,
-    skipped: Vec<SkippedRelease>,
-) -> ActiveRelease {
-    let manifest = &release.manifest;
-    ActiveRelease {
-        location,
-        reason,
-        version: manifest.version.to_string(),
-        kubernetes: manifest.kubernetes.clone(),
-        erofs_sha256: manifest.erofs.sha256.to_string(),
-        root_hash: manifest.verity.root_hash.to_string(),
-        signed_by: release.key.to_string(),
-        checked_by: if location == ReleaseLocation::Factory { CheckedBy::Image } else { CheckedBy::Verity },
-        boot_count,
-        skipped,
-    }
 }

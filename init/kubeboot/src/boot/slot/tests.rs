@@ -1,344 +1,212 @@
 //! Complete runs below a temporary root, with a fake mount.
 
-use std::io::ErrorKind;
-
-use model::hex::encode_hex;
-use model::release::sample;
-use model::slots::{SlotContent, SlotState, Slots};
-use sha2::{Digest as _, Sha256};
+use model::release::{ReleaseManifest, sample};
+use model::slots::Slot;
+use model::slots::SlotEvent::{Commit, Condemn, Fail, Interrupt, RollBack, Schedule, Start};
 
 use crate::boot::slot::*;
-use crate::host::error::HostError;
+use crate::host::files::disk_space::with_free_bytes;
+use crate::host::files::power_cut::record_power_cuts;
+use crate::host::upgrade::sample::{TestMachine, build_release};
 
-struct TestMachine {
-    _folder: tempfile::TempDir,
-    root: SystemRoot,
-    slots: Slots,
+fn boot(machine: &TestMachine) -> Result<ActiveRelease, HostError> {
+    activate_release(&machine.root, &mut |release| Ok(release.file.clone()))
 }
 
-/// Returns the result of mounting this file.
-type FakeMount = fn(ReleaseLocation, &Path) -> Result<(), UnusableReleaseError>;
-
-fn parse_version(text: &str) -> ReleaseVersion {
-    text.parse().unwrap()
-}
-
-/// Builds a release for OS images of level 1 to 2.
-fn build_release(kubernetes: &str, lowest_allowed: &str) -> Vec<u8> {
-    let version = parse_version(&format!("{kubernetes}-1"));
-    let (upgradable_from, lowest_allowed) = (version, lowest_allowed.parse().unwrap());
-    let manifest = sample::manifest();
-    sample::build_release(&model::release::ReleaseManifest {
-        kubernetes: kubernetes.into(),
-        build: 1,
-        version,
-        upgradable_from,
-        lowest_allowed,
-        ..manifest
-    })
-}
-
-fn mount_successfully(_: ReleaseLocation, _: &Path) -> Result<(), UnusableReleaseError> {
-    Ok(())
-}
-
-/// Fails like the kernel does for a block that does not verify, and for a disk that does not answer.
-fn fail_slots_with_eio(location: ReleaseLocation, path: &Path) -> Result<(), UnusableReleaseError> {
-    match location {
-        ReleaseLocation::Factory => Ok(()),
-        ReleaseLocation::Slot(_) => Err(UnusableReleaseError::VerityRead {
-            path: path.display().to_string(),
-            offset: 4096,
-            length: 8192,
-            error: io::Error::from_raw_os_error(nix::libc::EIO),
-        }),
-    }
-}
-
-impl TestMachine {
-    /// Creates a machine with an OS image of level 1 and this factory release.
-    fn new(factory: &[u8]) -> TestMachine {
-        let folder = tempfile::tempdir().unwrap();
-        let root = SystemRoot::at(folder.path());
-        for path in ["/run", "/usr", "/usr/lib", "/usr/lib/kubeboot", "/var", "/var/lib", paths::STATE, paths::RELEASES]
-        {
-            files::create_directory(&root.path(path), 0o755).unwrap();
+/// Fails for slot B as the kernel does for a block that does not verify, and for a disk that does not answer.
+fn boot_with_io_error(machine: &TestMachine) -> ActiveRelease {
+    let mut mount = |release: &StoredRelease| match release.location {
+        ReleaseLocation::Slot(Slot::B) => {
+            Err(UnusableReleaseError::Mount { path: String::new(), error: nix::Error::EIO.into() })
         }
-        let machine = TestMachine { _folder: folder, root, slots: Slots::default() };
-        machine.write_file(paths::RELEASE_KEYS, sample::key_file().as_bytes());
-        machine.write_file(paths::OS_IMAGE_INFO, b"level = 1\n");
-        machine.write_file(paths::FACTORY_RELEASE, factory);
-        machine
-    }
-
-    fn write_file(&self, path: &str, contents: &[u8]) {
-        files::write_atomic(&self.root.path(path), contents, 0o644).unwrap();
-    }
-
-    /// Adds a release to `/var` and to the slot table.
-    fn with_release(mut self, slot: Slot, state: SlotState, release: &[u8]) -> TestMachine {
-        let digest = encode_hex(&Sha256::digest(release));
-        self.write_file(&format!("{}/{digest}.release", paths::RELEASES), release);
-        if state == SlotState::Committed {
-            self.slots.current = Some(slot);
-        }
-        self.slots.slots.insert(slot, SlotContent { digest, version: "in words".into(), state });
-        self.write_file(paths::SLOTS, &slots::serialize_slots(&self.slots));
-        self
-    }
-
-    fn with_lowest_release(mut self, lowest_allowed: &str) -> TestMachine {
-        self.slots.lowest_allowed = Some(parse_version(lowest_allowed));
-        self.write_file(paths::SLOTS, &slots::serialize_slots(&self.slots));
-        self
-    }
-
-    fn release_file(&self, slot: Slot) -> PathBuf {
-        self.root.path(format!("{}/{}.release", paths::RELEASES, self.slots.slots[&slot].digest))
-    }
-
-    fn corrupt_release(&self, slot: Slot) {
-        let mut bytes = files::read_optional(&self.release_file(slot)).unwrap().unwrap();
-        bytes[100] ^= 1;
-        files::write_atomic(&self.release_file(slot), &bytes, 0o644).unwrap();
-    }
-
-    /// Makes every write of the slot table fail, as on a full disk.
-    fn make_table_unwritable(&self) {
-        let temporary = paths::derive_temp_path(&self.root.path(paths::SLOTS)).unwrap();
-        files::create_directory(&temporary, 0o755).unwrap();
-    }
-
-    fn read_table(&self) -> Slots {
-        slots::parse_slots(&files::read_optional(&self.root.path(paths::SLOTS)).unwrap().unwrap()).unwrap()
-    }
-
-    /// Runs one boot, and returns its result and the releases that it tried to mount.
-    fn boot(&self, mount: FakeMount) -> (Result<ActiveRelease, HostError>, Vec<ReleaseLocation>) {
-        let mut attempted = Vec::new();
-        let active = activate_release(&self.root, &mut |location, path, _| {
-            attempted.push(location);
-            mount(location, path)
-        });
-        (active, attempted)
-    }
-}
-
-const SLOT_A: ReleaseLocation = ReleaseLocation::Slot(Slot::A);
-const SLOT_B: ReleaseLocation = ReleaseLocation::Slot(Slot::B);
-
-#[test]
-fn factory_release_sets_the_lowest_release_once() {
-    let machine = TestMachine::new(&build_release("1.37.2", "1.37.0-0"));
-    let active = machine.boot(mount_successfully).0.unwrap();
-    assert_eq!(
-        (active.location, active.boot_count, active.checked_by),
-        (ReleaseLocation::Factory, 1, CheckedBy::Image)
-    );
-    assert_eq!(machine.read_table().lowest_allowed, Some(parse_version("1.37.0-0")));
-    // The second boot succeeds although the table can't be written, because it has nothing to write.
-    machine.make_table_unwritable();
-    assert_eq!(machine.boot(mount_successfully).0.unwrap().boot_count, 2);
-}
-
-#[test]
-fn committed_release_is_mounted_and_table_unchanged() {
-    let machine = TestMachine::new(&build_release("1.36.3", "1.36.0-0")).with_release(
-        Slot::B,
-        SlotState::Committed,
-        &build_release("1.37.2", "1.37.0-0"),
-    );
-    let (active, attempted) = machine.boot(mount_successfully);
-    let active = active.unwrap();
-    assert_eq!((active.location, active.version.as_str(), active.checked_by), (SLOT_B, "1.37.2-1", CheckedBy::Verity));
-    assert_eq!((attempted, machine.read_table()), (vec![SLOT_B], machine.slots.clone()));
-    let kept = files::read_optional(&machine.root.path(paths::ACTIVE_RELEASE)).unwrap().unwrap();
-    assert_eq!(serde_json::from_slice::<ActiveRelease>(&kept).unwrap(), active);
-}
-
-#[test]
-fn corrupt_copy_is_discarded_and_the_other_slot_mounted() {
-    let machine = TestMachine::new(&build_release("1.37.1", "1.37.0-0"))
-        .with_release(Slot::B, SlotState::Committed, &build_release("1.37.1", "1.37.0-0"))
-        .with_release(Slot::A, SlotState::Committed, &build_release("1.37.2", "1.37.0-0"));
-    machine.corrupt_release(Slot::A);
-    fn mount_only_slot_b(location: ReleaseLocation, path: &Path) -> Result<(), UnusableReleaseError> {
-        if location == SLOT_B { Ok(()) } else { fail_slots_with_eio(location, path) }
-    }
-    let active = machine.boot(mount_only_slot_b).0.unwrap();
-    assert_eq!(active.location, SLOT_B);
-    assert!(active.skipped[0].reason.contains("from byte 4096 of 8192 on"), "{:?}", active.skipped);
-    let table = machine.read_table();
-    assert!(
-        matches!(table.state(Slot::A), Some(SlotState::Bad { verdict }) if verdict.contains("stage the release anew"))
-    );
-    assert_eq!((table.current, table.verdicts.len()), (Some(Slot::B), 0));
-    assert_eq!(machine.boot(mount_only_slot_b).1, [SLOT_B], "it is not tried again");
-}
-
-#[test]
-fn single_disk_error_does_not_discard_a_release() {
-    let committed = build_release("1.37.2", "1.37.0-0");
-    let machine = TestMachine::new(&committed).with_release(Slot::A, SlotState::Committed, &committed);
-    let (active, attempted) = machine.boot(fail_slots_with_eio);
-    assert_eq!(
-        (active.unwrap().location, attempted),
-        (ReleaseLocation::Factory, vec![SLOT_A, ReleaseLocation::Factory])
-    );
-    assert_eq!(machine.read_table().state(Slot::A), Some(&SlotState::Committed));
-    assert_eq!(machine.boot(mount_successfully).0.unwrap().location, SLOT_A);
-}
-
-#[test]
-fn slot_without_its_file_is_discarded() {
-    let machine = TestMachine::new(&build_release("1.37.2", "1.37.0-0")).with_release(
-        Slot::A,
-        SlotState::Trial { tries: 0 },
-        &build_release("1.37.3", "1.37.0-0"),
-    );
-    files::remove_file(&machine.release_file(Slot::A)).unwrap();
-    assert_eq!(machine.boot(mount_successfully).1, [ReleaseLocation::Factory]);
-    let table = machine.read_table();
-    assert!(matches!(table.state(Slot::A), Some(SlotState::Bad { .. })) && table.verdicts.is_empty(), "{table:?}");
-}
-
-/// After a rollback to an older image, the releases stay intact and are usable again with the newer image.
-#[test]
-fn release_that_this_image_cannot_run_keeps_its_tries() {
-    let newer = build_release("1.37.3", "1.37.0-0");
-    let setup = || {
-        TestMachine::new(&newer).with_release(Slot::A, SlotState::Trial { tries: 1 }, &newer).with_release(
-            Slot::B,
-            SlotState::Committed,
-            &newer,
-        )
+        _ => Ok(release.file.clone()),
     };
-    let other_level = setup();
-    other_level.write_file(paths::FACTORY_RELEASE, &build_release_for_os_level("1.37.3", 3));
-    other_level.write_file(paths::OS_IMAGE_INFO, b"level = 3\n");
-    let other_key = setup();
-    let unknown_key = minisign::KeyPair::generate_unencrypted_keypair().unwrap();
-    other_key.write_file(paths::RELEASE_KEYS, unknown_key.pk.to_base64().as_bytes());
-    for (machine, reason) in
-        [(other_level, "needs an OS image of level 1 to 2"), (other_key, "a key that this machine does not trust")]
-    {
-        let (_, attempted) = machine.boot(mount_successfully);
-        assert!(!attempted.contains(&SLOT_A) && !attempted.contains(&SLOT_B), "{attempted:?}");
-        assert_eq!(machine.read_table().slots, machine.slots.slots, "{reason}");
-        let error = machine.boot(|location, path| {
-            Err(UnusableReleaseError::Mount {
-                path: format!("{location} {}", path.display()),
-                error: ErrorKind::Other.into(),
-            })
-        });
-        assert!(error.0.unwrap_err().to_string().contains(reason), "{reason}");
-    }
+    activate_release(&machine.root, &mut mount).unwrap()
 }
 
-fn build_release_for_os_level(kubernetes: &str, level: u32) -> Vec<u8> {
-    let version = parse_version(&format!("{kubernetes}-1"));
-    let os = model::release::manifest::OsLevelRange { min: level, max: level };
-    sample::build_release(&model::release::ReleaseManifest {
-        kubernetes: kubernetes.into(),
-        build: 1,
+/// Has build 2 committed in slot A, and build 3 in slot B after these events.
+fn create_machine(events: &[SlotEvent]) -> TestMachine {
+    TestMachine::create().with_release(Slot::A, 2, &[Start, Commit]).with_release(Slot::B, 3, events)
+}
+
+fn build_older_minor() -> Vec<u8> {
+    let version = "1.36.3-3".parse().unwrap();
+    sample::build_release(&ReleaseManifest {
+        kubernetes: "1.36.3".into(),
         version,
-        os,
+        lowest_allowed: version,
         ..sample::manifest()
     })
 }
 
 #[test]
-fn signed_release_with_invalid_manifest_is_marked_bad() {
-    let invalid = sample::build_file(b"{}", &sample::sign(0, b"{}"));
-    let machine = TestMachine::new(&build_release("1.37.2", "1.37.0-0")).with_release(
-        Slot::A,
-        SlotState::Trial { tries: 0 },
-        &invalid,
-    );
-    assert_eq!(machine.boot(mount_successfully).1, [ReleaseLocation::Factory]);
-    let table = machine.read_table();
-    assert!(table.verdicts.contains_key(&machine.slots.slots[&Slot::A].digest), "{table:?}");
-}
-
-#[test]
-fn slot_below_the_lowest_release_is_passed_over() {
-    let machine = TestMachine::new(&build_release("1.37.0", "1.37.0-0"))
-        .with_release(Slot::A, SlotState::Committed, &build_release("1.36.3", "1.36.0-0"))
-        .with_lowest_release("1.37.0-0");
-    let active = machine.boot(mount_successfully).0.unwrap();
-    assert_eq!(active.location, ReleaseLocation::Factory);
-    assert!(active.skipped[0].reason.contains("release 1.36.3-1 is older than 1.37.0-0"), "{:?}", active.skipped);
-    assert_eq!(machine.read_table().slots, machine.slots.slots);
-}
-
-#[test]
 fn factory_release_below_the_lowest_release_is_not_mounted() {
-    let machine = TestMachine::new(&build_release("1.36.3", "1.36.0-0")).with_lowest_release("1.37.0-0");
-    let (active, attempted) = machine.boot(mount_successfully);
-    assert_eq!(attempted, []);
-    let error = active.unwrap_err();
-    assert!(error.to_string().contains("Fix: boot an image whose factory release is 1.37.0-0 or later"), "{error}");
-    assert!(!files::exists(&machine.root.path(paths::ACTIVE_RELEASE)));
+    let machine = TestMachine::create();
+    assert_eq!([(); 2].map(|()| boot(&machine).unwrap().boot_count), [1, 2]);
+    machine.write_file(paths::FACTORY_RELEASE, &build_older_minor());
+    let error = boot(&machine).unwrap_err().to_string();
+    assert!(error.contains("Fix: boot an image whose factory release is 1.37.0-0 or later"), "{error}");
 }
 
 #[test]
-fn try_is_counted_before_the_trial_is_mounted() {
-    let trial = build_release("1.37.3", "1.37.0-0");
-    let machine = TestMachine::new(&trial).with_release(Slot::A, SlotState::Trial { tries: 0 }, &trial);
-    // The failing mount stands for a boot that crashes during the mount: nothing is written afterwards.
-    let (active, attempted) = machine.boot(|location, path| match location {
-        ReleaseLocation::Factory => Ok(()),
-        ReleaseLocation::Slot(_) => {
-            Err(UnusableReleaseError::Mount { path: path.display().to_string(), error: ErrorKind::Other.into() })
-        }
-    });
-    assert_eq!((active.unwrap().location, attempted[0]), (ReleaseLocation::Factory, SLOT_A));
-    assert_eq!(machine.read_table().state(Slot::A), Some(&SlotState::Trial { tries: 1 }));
+fn committed_release_is_mounted_and_table_unchanged() {
+    let machine = create_machine(&[Start, Commit]);
+    let (before, active) = (machine.read_table(), boot(&machine).unwrap());
+    assert_eq!((active.version.as_str(), machine.read_table()), ("1.37.2-3", before));
+    assert_eq!(crate::host::node::read_active_release(&machine.root).unwrap(), active);
 }
 
 #[test]
-fn uncountable_trial_gives_way_to_the_committed_release() {
-    let machine = TestMachine::new(&build_release("1.37.1", "1.37.0-0"))
-        .with_release(Slot::A, SlotState::Committed, &build_release("1.37.2", "1.37.0-0"))
-        .with_release(Slot::B, SlotState::Trial { tries: 0 }, &build_release("1.37.3", "1.37.0-0"))
-        .with_lowest_release("1.37.0-0");
-    machine.make_table_unwritable();
-    let (active, attempted) = machine.boot(mount_successfully);
-    let active = active.unwrap();
-    assert_eq!((active.location, attempted), (SLOT_A, vec![SLOT_A]));
-    assert_eq!(active.skipped[0].location, SLOT_B);
-    assert!(active.skipped[0].reason.contains("its try can't be counted: can't write"), "{:?}", active.skipped);
-    assert_eq!(machine.read_table(), machine.slots);
+fn trial_gets_one_boot_even_if_its_mount_crashes() {
+    let machine = create_machine(&[Schedule]);
+    boot_with_io_error(&machine);
+    assert_eq!(machine.read_table().state(Slot::B), Some(SlotState::Trial));
+    assert_eq!(with_free_bytes(1000, || boot(&machine)).unwrap().version, "1.37.2-2");
 }
 
 #[test]
-fn exhausted_trial_is_left_even_when_the_disk_is_full() {
-    let machine = TestMachine::new(&build_release("1.37.1", "1.37.0-0"))
-        .with_release(Slot::A, SlotState::Committed, &build_release("1.37.2", "1.37.0-0"))
-        .with_release(Slot::B, SlotState::Trial { tries: slots::MAX_TRIES }, &build_release("1.37.3", "1.37.0-0"))
-        .with_lowest_release("1.37.0-0");
-    machine.make_table_unwritable();
-    assert_eq!(machine.boot(mount_successfully).1, [SLOT_A]);
+fn unrecorded_trial_gives_way_to_the_committed_release() {
+    let machine = create_machine(&[Schedule]);
+    files::create_directory(&paths::derive_temp_path(&machine.root.path(paths::SLOTS)).unwrap(), 0o755).unwrap();
+    let active = boot(&machine).unwrap();
+    assert!(active.version == "1.37.2-2" && active.skipped[0].reason.contains("can't be recorded"), "{active:?}");
 }
 
 #[test]
-fn damaged_table_is_kept_and_limits_the_factory_release() {
-    for table in [&b"{\"format\": 1"[..], b"{\"format\": 7, \"other\": true}"] {
-        let too_old = TestMachine::new(&build_release("1.36.3", "1.36.0-0"));
-        too_old.write_file(
-            &format!("{}/{}.release", paths::RELEASES, "a".repeat(64)),
-            &build_release("1.37.2", "1.37.0-0"),
-        );
-        too_old.write_file(paths::SLOTS, table);
-        let (active, attempted) = too_old.boot(mount_successfully);
-        assert!(active.unwrap_err().to_string().contains("1.37.0-0") && attempted.is_empty());
-        let allowed = TestMachine::new(&build_release("1.36.3", "1.36.0-0"));
-        allowed.write_file(
-            &format!("{}/{}.release", paths::RELEASES, "a".repeat(64)),
-            &build_release("1.36.4", "1.36.0-0"),
-        );
-        allowed.write_file(paths::SLOTS, table);
-        assert_eq!(allowed.boot(mount_successfully).0.unwrap().location, ReleaseLocation::Factory);
-        assert_eq!(files::read_optional(&allowed.root.path(paths::SLOTS)).unwrap().unwrap(), table);
+fn single_disk_error_does_not_discard_a_release() {
+    let machine = create_machine(&[Start, Commit]);
+    assert_eq!(boot_with_io_error(&machine).version, "1.37.2-2");
+    assert_eq!(boot(&machine).unwrap().version, "1.37.2-3");
+}
+
+#[test]
+fn changed_file_is_discarded_without_a_verdict() {
+    let mut flipped = build_release(3);
+    flipped[100] ^= 1;
+    let extended = [build_release(3), vec![0]].concat();
+    for (file, damage) in
+        [(flipped, "block at byte 0"), (extended, "trailer"), (build_release(1), "replaced by release 1.37.2-1")]
+    {
+        let machine = create_machine(&[Start, Commit]);
+        machine.write_file(&machine.release_file(Slot::B), &file);
+        let active = if damage.starts_with("block") { boot_with_io_error(&machine) } else { boot(&machine).unwrap() };
+        let table = machine.read_table();
+        assert!(table.slots[&Slot::B].reason.contains(damage), "{table:?}");
+        assert_eq!((active.version.as_str(), table.state(Slot::B)), ("1.37.2-2", Some(SlotState::Damaged)));
+        machine.stage(Slot::B, &mut build_release(3)).expect("a new copy needs no force");
     }
+}
+
+#[test]
+fn release_that_this_image_cannot_run_keeps_its_slot() {
+    let unknown_key = minisign::KeyPair::generate_unencrypted_keypair().unwrap().pk.to_base64();
+    for (path, contents, reason) in [
+        (paths::OS_IMAGE_INFO, "level = 3", "slot B: release 1.37.2-3 needs an OS image"),
+        (paths::RELEASE_KEYS, &unknown_key, "does not trust"),
+    ] {
+        let machine = create_machine(&[Schedule]);
+        let before = machine.read_table();
+        machine.write_file(path, contents.as_bytes());
+        assert!(boot(&machine).unwrap_err().to_string().contains(reason));
+        assert_eq!(machine.read_table(), before);
+    }
+}
+
+#[test]
+fn revoked_key_leaves_the_factory_release() {
+    let machine = create_machine(&[Start, Commit]);
+    let revoke = |slots: &mut Slots| {
+        slots.revoked_keys.extend(sample::keys().ids());
+        Ok(())
+    };
+    slot_table::update_slots(&machine.root, revoke).unwrap();
+    let active = boot(&machine).unwrap();
+    assert!(
+        active.location == ReleaseLocation::Factory && active.skipped[1].reason.contains("has revoked"),
+        "{active:?}"
+    );
+}
+
+#[test]
+fn damage_to_either_table_file_loses_no_verdict() {
+    let machine = create_machine(&[Start, Fail, Condemn]);
+    for path in [paths::SLOTS, paths::SLOTS_COPY, paths::SLOTS] {
+        machine.write_file(path, b"{");
+        assert_eq!((boot(&machine).unwrap().version.as_str(), machine.read_table().verdicts.len()), ("1.37.2-2", 1));
+    }
+}
+
+#[test]
+fn unreadable_table_is_kept_and_limits_the_factory_release() {
+    for table in [&b"{\"format\": 1"[..], b"{\"format\": 7}"] {
+        let machine = create_machine(&[]);
+        [paths::SLOTS, paths::SLOTS_COPY].iter().for_each(|path| machine.write_file(path, table));
+        assert_eq!(boot(&machine).unwrap().location, ReleaseLocation::Factory);
+        assert_eq!(files::read_optional(&machine.root.path(paths::SLOTS)).unwrap().unwrap(), table);
+        machine.write_file(paths::FACTORY_RELEASE, &build_older_minor());
+        assert!(boot(&machine).unwrap_err().to_string().contains("1.37.0-0"));
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Stage(Slot, u32),
+    Record(Slot, SlotEvent),
+    Boot,
+}
+
+/// Four upgrades with every kind of end. Beside each step: the build that a boot after it must run.
+const LIFE_OF_A_MACHINE: [(Step, u32); 20] = {
+    use Slot::{A, B};
+    use Step::{Boot, Record, Stage};
+    [
+        (Boot, 1),
+        (Stage(A, 2), 1),
+        (Record(A, Start), 1),
+        (Record(A, Commit), 2),
+        (Stage(B, 3), 2),
+        (Record(B, Schedule), 3),
+        (Boot, 2),
+        (Record(B, Interrupt), 2),
+        (Record(B, Schedule), 3),
+        (Boot, 2),
+        (Record(B, Commit), 3),
+        (Stage(A, 4), 3),
+        (Record(A, Start), 3),
+        (Record(A, Fail), 3),
+        (Record(A, Condemn), 3),
+        (Stage(A, 5), 3),
+        (Record(A, Start), 3),
+        (Record(A, Commit), 5),
+        (Record(A, RollBack), 3),
+        (Record(B, RollBack), 1),
+    ]
+};
+
+#[test]
+fn power_cut_at_any_flush_boots_the_right_release() {
+    let (machine, after_cut) = (TestMachine::create(), TestMachine::create());
+    let (mut previous, mut count) = (1, 0);
+    for (step, expected) in LIFE_OF_A_MACHINE {
+        let verdicts = machine.read_table().verdicts;
+        let cuts = record_power_cuts(&machine.root.path("/var"), || match step {
+            Step::Stage(slot, build) => _ = machine.stage(slot, &mut build_release(build)).unwrap(),
+            Step::Record(slot, event) => machine.record(slot, event),
+            Step::Boot => _ = boot(&machine).unwrap(),
+        });
+        for cut in &cuts {
+            cut.apply(&after_cut.root.path("/var"));
+            let (table, moment) = (after_cut.read_table(), format!("{step:?}, {}", cut.description));
+            let is_done = table == machine.read_table();
+            assert!(is_done || (!cut.action_done && table.verdicts == verdicts), "{moment}");
+            for (slot, content) in table.slots {
+                let state = ReleaseStore::open(&after_cut.root).unwrap().verify_copy((slot, content.digest));
+                assert_eq!(state, slots::StagedFileState::Intact, "{moment}");
+            }
+            let build = if is_done { expected } else { previous };
+            assert_eq!(boot(&after_cut).unwrap().version, format!("1.37.2-{build}"), "{moment}");
+        }
+        (previous, count) = (expected, count + cuts.len());
+    }
+    assert!(count >= 200, "only {count} power cuts");
 }

@@ -9,8 +9,9 @@ use model::health::{self, HealthCheckResult, network_policies};
 use model::paths;
 use model::settings::NetworkBackend;
 use model::settings::description::{DescribedSetting, describe_settings};
-use model::slots::{self, ActiveRelease, Slots};
+use model::slots::{ActiveRelease, Slots};
 use model::token::compute_fingerprint;
+use model::upgrade::status::UpgradeProgress;
 use protocol::admin::AdminRequest;
 use protocol::admin::known_clusters::format_fingerprint;
 use protocol::balancer::BalancerView;
@@ -24,6 +25,7 @@ use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::node::ThisNode;
 use crate::host::node::renewal;
 use crate::host::root::SystemRoot;
+use crate::host::upgrade::{slot_table, supervisor_channel};
 use crate::host::{clock, files, node, systemd};
 
 #[derive(Debug, clap::Args)]
@@ -33,7 +35,7 @@ use crate::host::{clock, files, node, systemd};
     6 when the machine has no role yet."
 )]
 pub struct Args {
-    /// Also show where each setting came from
+    /// Also show where each setting came from, and the history and verdicts of releases
     #[arg(long)]
     why: bool,
     /// Output format
@@ -66,6 +68,8 @@ struct Status {
     release: Option<ActiveRelease>,
     /// The slot table; `None` if it is damaged.
     slots: Option<Slots>,
+    /// What an upgrade is doing, and what still runs from earlier releases.
+    upgrade: UpgradeProgress,
     /// The node; `None` before the machine is one.
     node: Option<NodeStatus>,
     /// The current results of the health checks; empty before the node is configured.
@@ -136,6 +140,7 @@ fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
         state: MachineState::NoRole,
         release: node::read_active_release(root).ok(),
         slots: None,
+        upgrade: supervisor_channel::read_progress(root),
         node: None,
         checks: Vec::new(),
         balancer: read_file(root, paths::BALANCER_VIEW).and_then(|bytes| serde_json::from_slice(&bytes).ok()),
@@ -147,10 +152,9 @@ fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
         last_error: read_file(root, paths::LAST_ERROR).and_then(|bytes| serde_json::from_slice(&bytes).ok()),
         problems: Vec::new(),
     };
-    match read_file(root, paths::SLOTS).map(|bytes| slots::parse_slots(&bytes)) {
-        None => status.slots = Some(Slots::default()),
-        Some(Ok(table)) => status.slots = Some(table),
-        Some(Err(damaged)) => status.problems.push(damaged.to_string()),
+    match slot_table::read_slots(root) {
+        Ok(table) => status.slots = Some(table),
+        Err(error) => status.problems.push(error.to_string()),
     }
     let damaged = node::find_damaged_record(root);
     status.state =

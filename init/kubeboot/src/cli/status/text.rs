@@ -4,7 +4,7 @@ use model::certificates::ValidityState;
 use model::certificates::expiry::CertificateStatus;
 use model::health::control_planes::describe_lost_control_planes;
 use model::health::network_policies::describe_unenforced;
-use model::slots::{MAX_TRIES, Slot, SlotState};
+use model::upgrade::status::{render_history, render_slots};
 use serde_json::Value;
 
 use crate::cli::status::{MachineState, Status};
@@ -46,6 +46,7 @@ pub(super) fn format_status(status: &Status) -> String {
         }
     }
     if !status.settings.is_empty() {
+        out.extend(status.slots.as_ref().map(render_history));
         out += "\nSETTINGS\n";
         status.settings.iter().for_each(|setting| out += &setting.to_line());
     }
@@ -99,25 +100,7 @@ fn format_summary(status: &Status) -> String {
 
 fn format_slots(status: &Status) -> String {
     let Some(slots) = &status.slots else { return String::new() };
-    let mut out = "\nSLOTS\n".to_owned();
-    for slot in Slot::ALL {
-        let text = match slots.slots.get(&slot) {
-            None => "empty".to_owned(),
-            Some(content) => {
-                let state = match &content.state {
-                    SlotState::Staged => "staged for the next boot".to_owned(),
-                    SlotState::Trial { tries } => format!("on trial, {tries} of {MAX_TRIES} tries begun"),
-                    SlotState::Committed => "committed".to_owned(),
-                    SlotState::Bad { verdict } => format!("bad: {verdict}"),
-                };
-                format!("{} {state}", content.version)
-            }
-        };
-        out += &format!("  {slot:<8} {text}\n");
-    }
-    if let Some(lowest_allowed) = slots.lowest_allowed {
-        out += &format!("  {:<8} {lowest_allowed}: no older release runs on this machine's data\n", "lowest");
-    }
+    let mut out = render_slots(slots, &status.upgrade);
     for skipped in status.release.iter().flat_map(|release| &release.skipped) {
         out += &format!("  {} was passed over: {}\n", skipped.location, skipped.reason);
     }
@@ -161,7 +144,9 @@ fn format_last_error(error: &Value) -> String {
 mod tests {
     use model::certificates::Validity;
     use model::health::HealthCheckResult;
-    use model::slots::{ActiveRelease, CheckedBy, ReleaseLocation, SkippedRelease, SlotContent, Slots};
+    use model::slots::{ActiveRelease, CheckedBy, ReleaseLocation, SkippedRelease, Slot, SlotEvent, Slots};
+    use model::upgrade::UpgradeOptions;
+    use model::upgrade::status::UpgradeProgress;
     use protocol::balancer::{BalancerView, ServerView};
     use serde_json::json;
 
@@ -172,6 +157,7 @@ mod tests {
 
     fn active_release() -> ActiveRelease {
         ActiveRelease {
+            digest: model::release::manifest::Digest([7; 32]),
             location: ReleaseLocation::Factory,
             reason: "no release on /var could be used".into(),
             version: "1.37.2-1".into(),
@@ -207,19 +193,21 @@ mod tests {
             pass,
             observed: observed.into(),
         };
-        let mut slots = Slots { lowest_allowed: "1.37.0-0".parse().ok(), ..Slots::default() };
-        slots.slots.insert(
-            Slot::A,
-            SlotContent {
-                digest: "d".into(),
-                version: "1.37.3-1".into(),
-                state: SlotState::Bad { verdict: "not signed".into() },
-            },
-        );
+        let mut slots = Slots::default();
+        slots.lowest_allowed = "1.37.0-0".parse().ok();
+        let digest = active_release().digest;
+        slots.stage_release(Slot::B, digest, "1.37.3-1".parse().unwrap(), UpgradeOptions::DEFAULT).unwrap();
+        for event in [SlotEvent::Request, SlotEvent::Start, SlotEvent::RollBack] {
+            slots.apply_event((Slot::B, digest), event, "kubelet keeps failing", 0).unwrap();
+        }
         let status = Status {
             state: MachineState::Node,
             release: Some(active_release()),
             slots: Some(slots),
+            upgrade: UpgradeProgress {
+                old_programs: [("containerd-shim-runc-v2".into(), 4)].into(),
+                ..UpgradeProgress::default()
+            },
             node: Some(NodeStatus {
                 role: "init".into(),
                 name: "one".into(),
@@ -279,6 +267,7 @@ mod tests {
     #[test]
     fn machine_without_a_node_shows_its_state() {
         let status = |state: MachineState| Status {
+            upgrade: UpgradeProgress::default(),
             state,
             release: None,
             slots: Some(Slots::default()),

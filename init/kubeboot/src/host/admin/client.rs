@@ -3,12 +3,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use model::exit::Exit;
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
+use protocol::admin::exchange::split_answer;
 use protocol::admin::exchange::{ClientEvent, ClientExchange, ClientStep};
 use protocol::admin::known_clusters::{ExpectedCluster, format_fingerprint};
+use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::worker_rejection::reject_on_worker;
 use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AdminRequest, FRAME_TIMEOUT, RequestError};
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep, VerifiedNode};
@@ -21,6 +24,7 @@ use crate::host::admin::output::{AbortError, AnswerSink};
 use crate::host::admin::ssh_identity::{SshIdentity, SshKeySources};
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
+use crate::host::kubernetes::etcd::backup::MAX_BACKUP_LENGTH;
 use crate::host::{clock, enrolment_client, random};
 
 /// Maximum number of messages that the client sends in one handshake.
@@ -96,7 +100,16 @@ impl AdminClient {
             ),
             // Nothing but its own claim proves which worker answered, so its name is printed each time for the user to
             // check.
-            Ok(false) if connection.node != VerifiedNode::ControlPlane => eprintln!("{host} is {description}"),
+            Ok(false) if connection.node != VerifiedNode::ControlPlane => {
+                // A command that waits connects again and again.
+                static LAST_LINE: Mutex<String> = Mutex::new(String::new());
+                let line = format!("{host} is {description}");
+                if std::mem::replace(&mut *LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner), line.clone())
+                    != line
+                {
+                    eprintln!("{line}");
+                }
+            }
             Ok(false) => {}
             Err(reason) => eprintln!("kubeboot: {reason}. The fingerprint has to be given again next time"),
         }
@@ -244,6 +257,7 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
 fn max_answer_length(request: &AdminRequest) -> u64 {
     match request {
         AdminRequest::Logs { .. } | AdminRequest::SupportBundle {} => MAX_STREAMED_ANSWER,
+        AdminRequest::Maintenance(MaintenanceRequest::Backup {}) => MAX_BACKUP_LENGTH,
         _ => MAX_BUFFERED_ANSWER,
     }
 }
@@ -304,6 +318,15 @@ impl AdminConnection {
             match step {
                 ClientStep::Data(part) if part.is_empty() => sink.keep_alive()?,
                 ClientStep::Data(part) => sink.write_part(&part)?,
+                ClientStep::Upload { offset, length } => {
+                    let mut part = vec![0; length];
+                    sink.read_upload(offset, &mut part)
+                        .map_err(|error| failed(format!("the file can't be read: {error}")))?;
+                    for frame in split_answer(&part) {
+                        let frame = frame.encode().map_err(|error| failed(error.to_string()))?;
+                        self.channel.send(&frame).map_err(|reason| failed(reason.to_string()))?;
+                    }
+                }
                 ClientStep::Done(code) => {
                     self.channel.close();
                     return Ok(code);

@@ -19,6 +19,7 @@ use protocol::admin::{AdminRequest, RequestError};
 use serde_json::{Value, json};
 use tracing::info;
 
+use crate::host::admin::maintenance;
 use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
 use crate::host::admin::recorded_admins::RecordedAdmins;
 use crate::host::admin::removal;
@@ -156,7 +157,7 @@ impl AdminService for ControlPlaneAdmin {
             |reason: String| RequestError::new(Exit::BadInput, summary, reason, "report this as a bug.");
         // For requests about the machine alone, the last known list of admins is enough. But issued credentials can't
         // be taken back, and changes affect the whole cluster, so those requests need the current list.
-        if caller.ssh_key.is_some() && !request.is_allowed_on_workers() {
+        if caller.ssh_key.is_some() && request.needs_current_admins() {
             self.refresh_admins().map_err(failed)?;
         }
         // The key was checked when the connection was authenticated. An admin who was removed since then must not use
@@ -212,6 +213,12 @@ impl AdminService for ControlPlaneAdmin {
                 result.unwrap_or_else(|| {
                     Err(failed(HostError::unexpected("a bug in kubeboot: the request is not handled")).into())
                 })
+            }
+            AdminRequest::Maintenance(operation) => {
+                let admins =
+                    if request.needs_current_admins() { self.current_admins().map_err(failed)? } else { Vec::new() };
+                let admins: Vec<_> = admins.into_iter().map(|(line, _)| line).collect();
+                maintenance::handle_request(&self.machine.root, caller, operation, &admins, sink)
             }
             AdminRequest::NodeFreeName { name } => match self.store.free_name(name).map_err(failed)? {
                 true => output::write_json(sink, &json!({"freed": name})),

@@ -5,6 +5,7 @@ pub mod admin_cache;
 pub mod client;
 pub mod control_plane;
 pub mod known_clusters;
+mod maintenance;
 pub mod output;
 pub mod recorded_admins;
 pub mod removal;
@@ -13,6 +14,7 @@ pub mod session;
 pub mod ssh_identity;
 pub mod store;
 pub mod support_bundle;
+mod upgrade;
 pub mod worker;
 
 #[cfg(test)]

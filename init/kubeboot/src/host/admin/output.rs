@@ -30,6 +30,11 @@ pub trait AnswerSink {
     /// # Errors
     /// [`AbortError`]: the work has to stop.
     fn keep_alive(&mut self) -> Result<(), AbortError>;
+
+    /// Reads a part of the file that the sender of the request offers.
+    fn read_upload(&mut self, _offset: u64, _buffer: &mut [u8]) -> io::Result<()> {
+        Err(io::Error::other("the request offers no file"))
+    }
 }
 
 /// Why an answer ends early.
@@ -124,7 +129,9 @@ impl AnswerWriter {
     pub fn commit(mut self) -> io::Result<()> {
         self.writer.flush()?;
         if let Some((temporary, path)) = &self.temp_and_final_path {
+            files::flush::flush_file(&std::fs::File::open(temporary)?)?;
             std::fs::rename(temporary, path)?;
+            files::sync_parent(path)?;
             self.temp_and_final_path = None;
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Serves one request on an admin's authenticated connection.
 
+use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use model::exit::Exit;
@@ -87,6 +88,19 @@ impl FrameSink<'_> {
 impl AnswerSink for FrameSink<'_> {
     fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError> {
         exchange::split_answer(bytes).try_for_each(|frame| self.send(&frame))
+    }
+
+    fn read_upload(&mut self, offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+        let (offset, length) =
+            (offset.try_into().map_err(io::Error::other)?, buffer.len().try_into().map_err(io::Error::other)?);
+        self.send(&Frame::Fetch { offset, length }).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        while !buffer.is_empty() {
+            match Frame::decode(&self.channel.receive(max_length::DATA).map_err(io::Error::other)?) {
+                Ok(Frame::Data(part)) if !part.is_empty() => buffer.write_all(&part)?,
+                _ => return Err(io::Error::other("the client sent something else than a part of its file")),
+            }
+        }
+        Ok(())
     }
 
     /// Ends the answer if the admin was removed in the meantime.

@@ -6,6 +6,7 @@ use model::certificates::UnixSeconds;
 use protocol::admin::AdminRequest;
 use protocol::admin::worker_rejection::reject_on_worker;
 
+use crate::host::admin::maintenance;
 use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
 use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
 use crate::host::enrolment_client;
@@ -75,6 +76,11 @@ impl AdminService for WorkerAdmin {
         self.ensure_admin(caller)?;
         if *request == (AdminRequest::ControlPlanes {}) {
             return output::write_json(sink, &self.known_control_planes());
+        }
+        if let AdminRequest::Maintenance(request) = request
+            && request.is_allowed_on_workers()
+        {
+            return maintenance::handle_request(&self.machine.root, caller, request, &[], sink);
         }
         let answered = self.machine.handle_request(request, None, now, sink);
         answered.unwrap_or_else(|| Err(reject_on_worker(&self.name, request, &self.known_control_planes()).into()))

@@ -121,6 +121,13 @@ impl EnrolmentServer {
             let node = &self.this_node.node;
             let record =
                 NodeRecord { name: node.name.clone(), role: NodeRole::ControlPlane, public_key, address: node.address };
+            // A machine that was restored from a backup may have the name of the control plane that it replaces.
+            let is_predecessor = |old: NodeRecord| old.role == record.role && old.public_key != public_key;
+            if self.this_node.settings.restore.is_some()
+                && self.store.find_node(&node.name)?.is_some_and(|old| is_predecessor(old.record))
+            {
+                self.store.delete_node(&node.name)?;
+            }
             self.store.record_node(&record, clock::unix_seconds())?;
         }
         self.create_bootstrap_tokens(clock::unix_seconds())

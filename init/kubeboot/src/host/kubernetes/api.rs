@@ -389,7 +389,10 @@ impl ApiClient {
         }
         let text = self.read_text(response)?;
         let value: Value = serde_json::from_str(&text).unwrap_or_default();
-        let message = value["message"].as_str().unwrap_or(text.trim()).chars().take(500).collect();
+        // Only the cause of a denied eviction names its disruption budget.
+        let cause = &value["details"]["causes"][0];
+        let problem = if cause["reason"] == "DisruptionBudget" { cause } else { &value };
+        let message = problem["message"].as_str().unwrap_or(text.trim()).chars().take(500).collect();
         Err(ApiError::ErrorResponse { request: name, status, message })
     }
 }

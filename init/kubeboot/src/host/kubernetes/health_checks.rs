@@ -19,7 +19,7 @@ const KUBE_PROXY_HEALTH_PORT: u16 = 10256;
 const DNS_ENDPOINTS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices\
                              ?labelSelector=kubernetes.io%2Fservice-name%3Dkube-dns";
 /// flanneld writes this file as soon as it has its subnet lease.
-const FLANNEL_SUBNET_FILE: &str = "/run/flannel/subnet.env";
+pub const FLANNEL_SUBNET_FILE: &str = "/run/flannel/subnet.env";
 
 /// The kernel generates a new id at each boot (random(4)), and the kubelet reports it in its Node.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -103,6 +103,15 @@ impl HealthObserver {
         self.observed.kube_proxy = Some(self.check_endpoint(KUBE_PROXY_HEALTH_PORT, "/healthz"));
         self.observed.pods = Some(no_answer.map_or_else(|| self.list_pods(), Err));
         if let Some(name) = &self.expected.dns_name {
+            self.observed.dns = Some(self.check_dns(name));
+        }
+    }
+
+    /// Forgets all results and observes again. One lost DNS query is no failure.
+    pub fn observe_for_trial(&mut self) {
+        self.observed = ObservedState::default();
+        self.observe_pending();
+        if let (Some(Err(_)), Some(name)) = (&self.observed.dns, &self.expected.dns_name) {
             self.observed.dns = Some(self.check_dns(name));
         }
     }

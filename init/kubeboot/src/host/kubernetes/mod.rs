@@ -3,6 +3,7 @@
 pub mod api;
 pub mod etcd;
 pub mod health_checks;
+pub mod maintenance;
 pub mod node_removal;
 pub mod probe;
 pub mod reconcile;

@@ -1,25 +1,88 @@
-//! Opens a release file and mounts it as the active release.
+//! Mounts releases below [`paths::MOUNTED_RELEASES`]. During and after a live swap, several are in use.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use model::paths;
 use model::release::manifest::VerityParameters;
 use model::release::verity::BLOCK_SIZE;
+use model::slots::ReleaseLocation;
 use model::slots::UnusableReleaseError;
 use nix::libc;
 
+use crate::host::files;
 use crate::host::machine::mounts;
 use crate::host::process;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::release_store::StoredRelease;
 
-/// Name of the device-mapper target for a release on `/var`.
-const VERITY_DEVICE_NAME: &str = "kubeboot-slot";
 /// Longest time for creating or removing a loop device or a dm-verity target.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes per read. They take several I/O requests, whose blocks the kernel verifies on all processors.
 const READ_SIZE: usize = 4 << 20;
+
+/// Mounts a release unless it is mounted, and returns its mount point. The factory release is not read completely
+/// first, as a slot's is: if one of its blocks is bad, no other release is left to try.
+pub fn mount_release(root: &SystemRoot, release: &StoredRelease) -> Result<PathBuf, UnusableReleaseError> {
+    let StoredRelease { location, file, verified } = release;
+    let failed = |error: io::Error| UnusableReleaseError::Mount { path: file.display().to_string(), error };
+    let name = match location {
+        ReleaseLocation::Factory => "factory".to_owned(),
+        // The inode tells a new copy from a damaged one that old processes still use.
+        ReleaseLocation::Slot(_) => {
+            format!("{}.{}", verified.digest.abbreviate(), file.metadata().map_err(failed)?.ino())
+        }
+    };
+    let mount_point = root.path(paths::MOUNTED_RELEASES).join(name);
+    files::create_directory(&mount_point, 0o755).map_err(failed)?;
+    match location {
+        _ if mounts::is_mount_point(&mount_point) => {}
+        ReleaseLocation::Factory => mount_release_file(file, &mount_point).map_err(failed)?,
+        ReleaseLocation::Slot(_) => mount_with_verity(file, &verified.manifest.verity, &mount_point)?,
+    }
+    Ok(mount_point)
+}
+
+/// Reads programs into memory, so that no service is down while the kernel verifies and decompresses its successor.
+pub fn preload_programs(mount_point: &Path) {
+    let mut buffer = vec![0; 1 << 20];
+    for program in ["containerd", "containerd-shim-runc-v2", "flanneld", "kubeboot", "kubelet", "runc"] {
+        // The trial finds out about a program that can't be read.
+        let Ok(mut file) = std::fs::File::open(mount_point.join("bin").join(program)) else { continue };
+        while let Ok(1..) = file.read(&mut buffer) {}
+    }
+}
+
+/// Lists the mount points of all releases but the active one.
+pub fn list_inactive_mounts(root: &SystemRoot) -> Vec<PathBuf> {
+    let Ok(active) = std::fs::read_link(root.path(paths::RELEASE_MOUNT)) else { return Vec::new() };
+    let mut mounts = files::list_directory(&root.path(paths::MOUNTED_RELEASES)).unwrap_or_default();
+    mounts.retain(|mount| *mount != active);
+    mounts
+}
+
+/// Unmounts a release, which frees the space of a deleted file. While a container has it mounted, the mount point
+/// stays, and a later call tries again.
+pub fn unmount_release(mount_point: &Path) {
+    let _ = mounts::unmount(mount_point, false);
+    if close_verity_device(mount_point) {
+        let _ = std::fs::remove_dir(mount_point);
+    }
+}
+
+/// Returns whether dm-verity has met a block of the active release that does not verify.
+pub fn has_verity_error(root: &SystemRoot) -> bool {
+    let name = name_verity_device(&std::fs::read_link(root.path(paths::RELEASE_MOUNT)).unwrap_or_default());
+    process::run_program("dmsetup", &["status", &name], SETUP_TIMEOUT).is_ok_and(|status| status.contains(" verity C"))
+}
+
+fn name_verity_device(mount_point: &Path) -> String {
+    format!("kubeboot-{}", mount_point.file_name().unwrap_or_default().display())
+}
 
 /// Mounts the erofs at the start of `release`: directly from the file if the kernel supports that (6.12 and later),
 /// otherwise through a loop device. Use this only for a file whose reads are already verified on a lower layer. That
@@ -27,7 +90,7 @@ const READ_SIZE: usize = 4 << 20;
 ///
 /// # Errors
 /// Those of mount(2) and, for the loop device, mount(8).
-pub fn mount_release_file(release: &Path, mount_point: &Path) -> io::Result<()> {
+fn mount_release_file(release: &Path, mount_point: &Path) -> io::Result<()> {
     match mounts::mount_read_only(release, mount_point, "erofs") {
         // `ENOTBLK` means that this kernel mounts only block devices.
         Err(error) if error.raw_os_error() == Some(libc::ENOTBLK) => mount_with_loop_device(release, mount_point),
@@ -47,14 +110,14 @@ fn mount_with_loop_device(release: &Path, mount_point: &Path) -> io::Result<()> 
 ///
 /// # Errors
 /// [`UnusableReleaseError::Mount`] and [`UnusableReleaseError::VerityRead`]. The dm-verity target is removed then.
-pub fn mount_with_verity(
+fn mount_with_verity(
     release: &Path,
     verity: &VerityParameters,
     mount_point: &Path,
 ) -> Result<(), UnusableReleaseError> {
     let path = release.display().to_string();
     let failed = |error: io::Error| UnusableReleaseError::Mount { path: path.clone(), error };
-    let device = open_verity_device(release, verity).map_err(failed)?;
+    let device = open_verity_device(release, verity, &name_verity_device(mount_point)).map_err(failed)?;
     let length = verity.data_blocks * BLOCK_SIZE as u64;
     let result = read_device(&device, length)
         .map_err(|DeviceReadError { offset, error }| UnusableReleaseError::VerityRead {
@@ -65,13 +128,16 @@ pub fn mount_with_verity(
         })
         .and_then(|()| mounts::mount_read_only(&device, mount_point, "erofs").map_err(failed));
     if result.is_err() {
-        close_verity_device();
+        close_verity_device(mount_point);
     }
     result
 }
 
-fn open_verity_device(release: &Path, verity: &VerityParameters) -> io::Result<PathBuf> {
-    close_verity_device();
+fn open_verity_device(release: &Path, verity: &VerityParameters, name: &str) -> io::Result<PathBuf> {
+    let device = Path::new("/dev/mapper").join(name);
+    if files::exists(&device) {
+        return Ok(device);
+    }
     let release = path_to_str(release)?;
     let (blocks, offset) = (verity.data_blocks.to_string(), verity.hash_offset.to_string());
     let (salt, root_hash) = (verity.salt.to_string(), verity.root_hash.to_string());
@@ -80,9 +146,9 @@ fn open_verity_device(release: &Path, verity: &VerityParameters) -> io::Result<P
     let mut arguments = vec!["open"];
     arguments.extend(options);
     arguments.extend(["--data-blocks", &blocks, "--hash-offset", &offset, "--salt", &salt]);
-    arguments.extend([release, VERITY_DEVICE_NAME, release, &root_hash]);
+    arguments.extend([release, name, release, &root_hash]);
     process::run_program("veritysetup", &arguments, SETUP_TIMEOUT).map_err(io::Error::other)?;
-    Ok(Path::new("/dev/mapper").join(VERITY_DEVICE_NAME))
+    Ok(device)
 }
 
 /// Reading a device failed before its end.
@@ -118,11 +184,12 @@ fn read_fully(device: &mut impl Read, length: u64) -> Result<(), DeviceReadError
     Ok(())
 }
 
-/// Removes the dm-verity target that an earlier run left, if there is one.
-fn close_verity_device() {
-    if crate::host::files::exists(&Path::new("/dev/mapper").join(VERITY_DEVICE_NAME)) {
-        let _ = process::run_program("veritysetup", &["close", VERITY_DEVICE_NAME], SETUP_TIMEOUT);
-    }
+/// Removes the dm-verity target of a mount point. Returns whether it is gone.
+fn close_verity_device(mount_point: &Path) -> bool {
+    let name = name_verity_device(mount_point);
+    // veritysetup would retry a busy device for five seconds.
+    !files::exists(&Path::new("/dev/mapper").join(&name))
+        || process::run_program("dmsetup", &["remove", &name], SETUP_TIMEOUT).is_ok()
 }
 
 fn path_to_str(path: &Path) -> io::Result<&str> {

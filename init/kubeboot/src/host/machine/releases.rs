@@ -1,15 +1,12 @@
 //! Reads release files, the keys that may sign them, and the description of the OS image.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::path::Path;
 
 use model::paths;
-use model::release::manifest::Digest;
 use model::release::{self, ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
-use model::slots::StagedFileState;
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
 
 use crate::host::error::HostError;
 use crate::host::files;
@@ -25,22 +22,6 @@ const MAX_RELEASE_FILES: usize = 64;
 /// The file can't be read, or is not a release that a trusted key signed.
 pub fn open_release(path: &Path, keys: &ReleaseKeys) -> Result<VerifiedRelease, ReleaseReadError> {
     release::read_release(&mut File::open(path)?, keys)
-}
-
-/// Hashes a whole release file and compares its SHA-256 with `recorded_digest`, which was recorded when the file was
-/// staged.
-pub fn check_staged_file(path: &Path, recorded_digest: &str) -> StagedFileState {
-    let compute_digest = || -> io::Result<Digest> {
-        let mut hasher = Sha256::new();
-        io::copy(&mut File::open(path)?, &mut hasher)?;
-        Ok(Digest(hasher.finalize().into()))
-    };
-    match compute_digest() {
-        Ok(digest) if digest.to_string() == recorded_digest => StagedFileState::Unchanged,
-        Ok(_) => StagedFileState::Changed,
-        Err(error) if error.kind() == ErrorKind::NotFound => StagedFileState::Missing,
-        Err(_) => StagedFileState::Unreadable,
-    }
 }
 
 /// Returns the highest `lowest_allowed` of the valid releases on `/var`. A machine whose slot table is damaged needs

@@ -90,10 +90,11 @@ pub fn list_certificates(root: &SystemRoot, spec: &ControlPlaneSpec) -> (Vec<Cer
     (plan::list_control_plane_certificates(spec, &observe_node_files(root, spec), now), now)
 }
 
-/// Computes for each static pod a digest of the files that the pod reads only at its start.
+/// Computes for each static pod a digest of the files that the pod reads only at its start, its program among them.
 pub fn digest_startup_files(root: &SystemRoot) -> BTreeMap<&'static str, String> {
+    let release = crate::host::node::read_active_release(root).map(|release| release.digest.0).unwrap_or_default();
     let digest = |name: &'static str| {
-        let mut hash = Sha256::new();
+        let mut hash = Sha256::new_with_prefix(release);
         for path in static_pods::list_startup_files(name) {
             // A file that can't be read counts as empty. The pod itself reports the error.
             hash.update(std::fs::read(root.path(path)).unwrap_or_default());
@@ -101,11 +102,7 @@ pub fn digest_startup_files(root: &SystemRoot) -> BTreeMap<&'static str, String>
         }
         (name, encode_hex(&hash.finalize()[..8]))
     };
-    static_pods::POD_NAMES
-        .into_iter()
-        .filter(|name| !static_pods::list_startup_files(name).is_empty())
-        .map(digest)
-        .collect()
+    static_pods::POD_NAMES.into_iter().map(digest).collect()
 }
 
 /// Returns whether the machine has a directory with trusted CA certificates for programs.

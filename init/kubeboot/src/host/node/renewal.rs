@@ -204,7 +204,7 @@ pub fn write_boot_manifests(root: &SystemRoot, this_node: &ThisNode) -> Result<V
 }
 
 /// Collects the input for this node's manifests.
-pub(in crate::host) fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> RenderContext<'a> {
+pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> RenderContext<'a> {
     RenderContext {
         settings: &this_node.settings,
         node: &this_node.node,

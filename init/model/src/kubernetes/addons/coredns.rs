@@ -187,7 +187,12 @@ fn build_pod_spec() -> Value {
                 "successThreshold": 1,
                 "failureThreshold": 5,
             },
-            "readinessProbe": {"httpGet": {"path": "/ready", "port": "readiness-probe", "scheme": "HTTP"}},
+            "readinessProbe": {
+                "httpGet": {"path": "/ready", "port": "readiness-probe", "scheme": "HTTP"},
+                // The period is most of the gap in which a restarted CoreDNS gets no queries.
+                "periodSeconds": 2,
+                "timeoutSeconds": 5,
+            },
             "securityContext": {
                 "allowPrivilegeEscalation": false,
                 "capabilities": {"add": ["NET_BIND_SERVICE"], "drop": ["ALL"]},

@@ -73,6 +73,8 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("requestheader-group-headers", "X-Remote-Group".to_owned()),
         ("requestheader-username-headers", "X-Remote-User".to_owned()),
         ("secure-port", API_PORT.to_string()),
+        // Without this, open watches keep a server that no longer accepts connections running for a minute.
+        ("shutdown-watch-termination-grace-period", "1s".to_owned()),
         ("service-account-issuer", format!("https://kubernetes.default.svc.{}", context.settings.cluster.dns_domain)),
         ("service-account-key-file", pki("sa.pub")),
         ("service-account-signing-key-file", pki("sa.key")),

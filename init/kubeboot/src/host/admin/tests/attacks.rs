@@ -4,6 +4,7 @@ use std::os::unix::net::UnixListener;
 use std::thread;
 
 use protocol::admin::frame::{self, Frame};
+use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::private_key_file::SshPrivateKey;
 use protocol::admin::sample::serve_ssh_agent;
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep};
@@ -160,6 +161,18 @@ fn removed_admin_cannot_return_over_an_open_connection() {
     channel.send(&Frame::Request(back.to_json()).encode().unwrap()).unwrap();
     assert_eq!(receive_error(&mut channel).exit, 7);
     assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+}
+
+#[test]
+fn removed_admin_cannot_stop_an_upgrade() {
+    let cluster = TestCluster::new();
+    cluster.add_admin(BOB, "bob");
+    let mut channel = connect_as_admin(&cluster, &cluster.address, ADA);
+    let _: Value =
+        cluster.request_json(BOB, &AdminRequest::AdminRemove { key: public_line(ADA, ""), allow_last: false });
+    let rollback = AdminRequest::Maintenance(MaintenanceRequest::Rollback { reboot: false, force: true });
+    channel.send(&Frame::Request(rollback.to_json()).encode().unwrap()).unwrap();
+    assert_eq!(receive_error(&mut channel).why, ["it was removed"]);
 }
 
 #[test]

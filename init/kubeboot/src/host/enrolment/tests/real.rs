@@ -58,6 +58,7 @@ pub(super) fn create_founder_at(root: &SystemRoot, address: IpAddr) -> ThisNode 
     let steps = plan::plan_control_plane(&founder, &observe_node_files(root, &founder), clock::unix_seconds()).unwrap();
     execute_steps(root, &founder, &steps, Some(Seed::new(SEED)), |_, _| {}).unwrap();
     let release = serde_json::json!({
+        "digest": "07".repeat(32),
         "location": "factory", "reason": "", "version": "1.37.2-4", "kubernetes": "1.37.2", "erofs_sha256": "", "root_hash": "",
         "signed_by": "", "checked_by": "image", "boot_count": 1, "skipped": [],
     });

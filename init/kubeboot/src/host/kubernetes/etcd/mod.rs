@@ -1,7 +1,9 @@
 //! Sends the requests that [`model::etcd`] decides on to etcd members, over etcd's JSON gateway. The client
 //! certificate is the one of the health probes.
 
+pub mod backup;
 mod joining;
+pub mod snapshots;
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -119,6 +121,14 @@ impl EtcdClient {
 pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(EtcdClient, Vec<Member>), HostError> {
     let (url, members) = find_healthy_member(&EtcdGateway(root), urls)?;
     Ok((EtcdClient::new(root, url)?, members))
+}
+
+/// Checks that every member of etcd answers with a quorum, so that this machine's member may stop for a while.
+pub fn check_all_members(root: &SystemRoot, own_address: IpAddr) -> Result<(), HostError> {
+    let members = EtcdClient::new(root, &format_client_url(own_address))?.list_members()?;
+    members.iter().filter(|member| !member.is_learner).try_for_each(|member| {
+        connect_to_healthy_member(root, &member.client_urls).map(drop).context(format!("etcd's member {}", member.name))
+    })
 }
 
 /// Requests to etcd members. Tests replace it.

@@ -17,9 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const API_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The pods of a node that is being drained, and a monotonic clock.
-pub(super) trait NodePods {
-    /// The node's name.
-    fn node_name(&self) -> &str;
+pub(in crate::host::kubernetes) trait NodePods {
     /// Lists the pods that still have to leave.
     fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError>;
     /// Evicts a pod, or returns why it stays.
@@ -29,16 +27,12 @@ pub(super) trait NodePods {
 }
 
 /// The node's pods in the cluster's API.
-pub(super) struct ApiNodePods<'a> {
-    pub(super) api: &'a ApiClient,
-    pub(super) node: &'a str,
+pub(in crate::host::kubernetes) struct ApiNodePods<'a> {
+    pub(in crate::host::kubernetes) api: &'a ApiClient,
+    pub(in crate::host::kubernetes) node: &'a str,
 }
 
 impl NodePods for ApiNodePods<'_> {
-    fn node_name(&self) -> &str {
-        self.node
-    }
-
     fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError> {
         let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.node);
         let pods = self.api.get_with_timeout(&path, timeout)?;
@@ -67,19 +61,22 @@ impl NodePods for ApiNodePods<'_> {
 ///
 /// # Errors
 /// [`RemovalStepError`]: pods are left, with the last observed state, or `keep_alive` returned an error.
-pub(super) fn drain_node(
+pub(in crate::host::kubernetes) fn drain_node(
     pods: &dyn NodePods,
     limit: Duration,
     keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
 ) -> Result<(), RemovalStepError> {
     let start = pods.now();
     let time_left = || limit.saturating_sub(pods.now().saturating_sub(start));
-    let mut last_seen = "nothing yet".to_owned();
+    let mut last_seen = None;
     loop {
         match run_eviction_round(pods, &time_left, keep_alive).map_err(RemovalStepError::Aborted)? {
             EvictionRound::Drained => return Ok(()),
-            EvictionRound::PodsRemain(state) => last_seen = state,
-            EvictionRound::TimedOut(Some(state)) => last_seen = state,
+            EvictionRound::PodsRemain(state) if !time_left().is_zero() => last_seen = Some(state),
+            // A round that the limit cut short would hide the reason that earlier ones found.
+            EvictionRound::PodsRemain(state) | EvictionRound::TimedOut(Some(state)) => {
+                _ = last_seen.get_or_insert(state)
+            }
             EvictionRound::TimedOut(None) => {}
         }
         let remaining = time_left();
@@ -88,12 +85,9 @@ pub(super) fn drain_node(
         }
         pods.pause(POLL_INTERVAL.min(remaining));
     }
+    let last_seen = last_seen.unwrap_or_else(|| "nothing yet".to_owned());
     let timeout = wait::TimeoutError { condition: "the node's pods to move".to_owned(), waited: limit, last_seen };
-    Err(RemovalStepError::Failed(HostError::from(timeout).advise(format!(
-        "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its pods, use \
-         --without-drain. To let pods run on it again: kubectl uncordon {}",
-        pods.node_name()
-    ))))
+    Err(RemovalStepError::Failed(timeout.into()))
 }
 
 /// The result of asking every pod once to leave.
@@ -179,10 +173,6 @@ mod tests {
     }
 
     impl NodePods for FakeNodePods {
-        fn node_name(&self) -> &'static str {
-            "w-7"
-        }
-
         fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError> {
             self.simulate_call(timeout)?;
             Ok(self.pods.borrow().clone())
@@ -224,7 +214,6 @@ mod tests {
             reason.starts_with("waited 5.0 s for the node's pods to move; last seen: pods left: 2; default/pod-0: its"),
             "{reason}"
         );
-        assert!(reason.ends_with("To let pods run on it again: kubectl uncordon w-7"), "{reason}");
     }
 
     #[test]

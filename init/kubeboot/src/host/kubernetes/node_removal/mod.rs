@@ -1,6 +1,6 @@
 //! Executes the steps that remove a node ([`model::node_removal`]).
 
-mod draining;
+pub(super) mod draining;
 #[cfg(test)]
 mod real;
 
@@ -178,7 +178,14 @@ impl NodeRemoval for ClusterNodeRemoval {
         keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
     ) -> Result<(), RemovalStepError> {
         match step {
-            RemovalStep::Drain => drain_node(&self.pods(), limit, keep_alive),
+            RemovalStep::Drain => drain_node(&self.pods(), limit, keep_alive).map_err(|error| match error {
+                RemovalStepError::Failed(error) => RemovalStepError::Failed(error.advise(format!(
+                    "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its \
+                     pods, use --without-drain. To let pods run on it again: kubectl uncordon {}",
+                    self.facts.name
+                ))),
+                aborted => aborted,
+            }),
             other => Ok(self.execute_step(other)?),
         }
     }

@@ -31,8 +31,10 @@ const RELEASE_FILES: &[&str] = &[
 pub(super) fn inspect_release_mount(root: &SystemRoot, mounts: &Result<String, String>) -> Fact<ReleaseMount> {
     let inspect = || {
         let mounts = mounts.as_ref().map_err(Clone::clone)?;
-        let mount =
-            procfs::find_mount(mounts, paths::RELEASE_MOUNT).filter(|mount| mount.mount_point == paths::RELEASE_MOUNT);
+        let target =
+            std::fs::read_link(root.path(paths::RELEASE_MOUNT)).unwrap_or_else(|_| paths::RELEASE_MOUNT.into());
+        let target = target.to_string_lossy();
+        let mount = procfs::find_mount(mounts, &target).filter(|mount| mount.mount_point == target);
         let Some(mount) = mount else { return Ok(ReleaseMount::default()) };
         let missing = RELEASE_FILES.iter().filter(|file| !root.path(paths::RELEASE_MOUNT).join(file).exists());
         Ok(ReleaseMount {

@@ -5,16 +5,11 @@ use std::time::Duration;
 use model::sources::{MAX_SOURCE_BYTES, RemoteFile, SecretBytes};
 use reqwest::Url;
 use reqwest::redirect::Policy;
-use rustls::RootCertStore;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use crate::host::error::{Context, HostError};
+use crate::host::http;
 use crate::host::root::SystemRoot;
-use crate::host::{files, http};
 
-/// The certificate authorities of the operating system.
-const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Time limit for one download.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REDIRECTS: usize = 5;
@@ -31,11 +26,7 @@ pub fn download_file(root: &SystemRoot, file: &RemoteFile) -> Result<SecretBytes
 }
 
 fn fetch_body(root: &SystemRoot, file: &RemoteFile, url: Url) -> Result<SecretBytes, HostError> {
-    let system = files::read_optional(&root.path(SYSTEM_AUTHORITIES)).context(SYSTEM_AUTHORITIES)?.unwrap_or_default();
-    let mut roots = RootCertStore::empty();
-    for pem in [&system, &file.authorities] {
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).map_while(Result::ok));
-    }
+    let roots = http::load_authorities(root, &file.authorities)?;
     // Headers may hold credentials, which a redirect would pass to another server.
     let redirects = if file.headers().next().is_some() { Policy::none() } else { Policy::limited(MAX_REDIRECTS) };
     let client = http::configure_client(http::configure_tls(roots).with_no_client_auth());
@@ -128,6 +119,19 @@ mod tests {
             add_digest(serve_once(None, "200 OK", SETTINGS)),
         ] {
             assert_eq!(load_role(&authority, &contents), Ok(Some(Role::Init)), "{contents}");
+        }
+    }
+
+    #[test]
+    fn release_download_trusts_the_extra_authorities() {
+        use crate::host::upgrade::download::{RANGE_TIMEOUT, ReleaseDownload};
+        use crate::host::upgrade::staging::RangeReader as _;
+        let (authority, mut settings) = (create_authority(), model::settings::Settings::default());
+        for is_trusted in [false, true] {
+            settings.registry.extra_cas.extend(is_trusted.then(|| authority.pem.clone()));
+            let url = serve_once(Some(&authority), "200 OK", "a release");
+            let mut download = ReleaseDownload::new(&SystemRoot::host(), &settings, &url, RANGE_TIMEOUT).unwrap();
+            assert_eq!(download.length().is_ok(), is_trusted);
         }
     }
 

@@ -1,0 +1,47 @@
+//! Brings a cluster back on a new founder, from the backup that the setting `restore` names.
+
+use model::console_text::{self, ErrorReport};
+use model::exit::Exit;
+use model::paths;
+use model::plan::record::NodeIdentity;
+use model::settings::pinned::PinnedSettings;
+
+use crate::boot::{BootReporter, CommandError};
+use crate::host::error::{Context, HostError};
+use crate::host::files;
+use crate::host::kubernetes::etcd::backup;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::volume;
+
+/// Leaves the machine as a founder that lacks only its own certificates. The pinned settings come last, so a boot
+/// after a power cut restores again.
+pub(super) fn restore_cluster(
+    root: &SystemRoot,
+    reporter: &mut BootReporter,
+    source: &str,
+    node: &NodeIdentity,
+    own_settings: &PinnedSettings,
+) -> Result<(), CommandError> {
+    let mut restore = || -> Result<(), HostError> {
+        let file = volume::open_volume_file(&source.parse().map_err(HostError::unexpected)?)?;
+        let (settings, ignored) = backup::restore_backup(root, node, file).context(source)?.apply_to(own_settings);
+        for difference in &ignored {
+            reporter.print(|colors| console_text::format_ignored_setting(difference, colors));
+        }
+        let write =
+            |path, text: String, mode| files::write_atomic(&root.path(path), text.as_bytes(), mode).context(path);
+        write(paths::NODE_IDENTITY, node.to_json(), 0o644)?;
+        write(paths::PINNED_SETTINGS, settings.to_json(), 0o600)
+    };
+    restore().map_err(|error| CommandError {
+        exit: Exit::Failure,
+        report: ErrorReport {
+            summary: "The backup could not be restored".to_owned(),
+            reasons: vec![error.to_string()],
+            state: "No cluster was started.".to_owned(),
+            fix: vec![
+                "attach a volume with the output of: age --decrypt --identity ~/.ssh/id_ed25519 BACKUP".to_owned(),
+            ],
+        },
+    })
+}

@@ -1,0 +1,67 @@
+//! `kubeboot backup`: saves what a new machine needs to bring the cluster back.
+
+use std::path::PathBuf;
+
+use model::exit::Exit;
+use protocol::admin::AdminRequest;
+use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::objects::AdminListEntry;
+use serde_json::json;
+
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::output::{self, build_error, print_result};
+use crate::cli::target::{RequestScope, Target};
+use crate::host::admin::output::AnswerWriter;
+use crate::host::kubernetes::etcd::backup::RECIPIENT_KEY_TYPE;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  \
+    kubeboot --node 10.0.0.10 backup -o cluster.tar.age\n\n\
+    The backup has a snapshot of etcd and the cluster's keys, but not the data of pods' volumes. Every admin with the\n\
+    file of an ssh-ed25519 key can decrypt it. To bring the cluster back:\n  \
+    age --decrypt --identity ~/.ssh/id_ed25519 --output cluster.tar cluster.tar.age\n  \
+    genisoimage -V backup -r -o backup.iso cluster.tar\n\
+    and boot a new machine with that volume and: kubeboot.role=init kubeboot.restore=volume:backup/cluster.tar")]
+pub struct Args {
+    /// The file to write, with mode 0600; `-` is standard output
+    #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
+    out: PathBuf,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+pub fn run(args: &Args, target: &Target) -> Exit {
+    output::finish_command("backup", args.output, save_backup(args, target))
+}
+
+fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
+    let request = AdminRequest::Maintenance(MaintenanceRequest::Backup {});
+    let connection = target.connect(RequestScope::Cluster)?;
+    if args.out.as_os_str() == "-" {
+        return connection.print_raw(&request);
+    }
+    let write_error = |error: std::io::Error| {
+        let reason = format!("{} can't be written: {error}", args.out.display());
+        build_error(Exit::Failure, request.failure_summary(), reason, "give another file.")
+    };
+    let mut file = AnswerWriter::create_file(&args.out).map_err(write_error)?;
+    let exit = connection.stream(&request, &mut file)?;
+    let admins: Vec<AdminListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::AdminList {})?;
+    file.commit().map_err(write_error)?;
+    let (recipients, others): (Vec<_>, Vec<_>) = admins.iter().partition(|admin| admin.kind == RECIPIENT_KEY_TYPE);
+    let mut text = format!("{} is encrypted\n", args.out.display());
+    text.extend(recipients.iter().map(|admin| format!("  for {} {}\n", admin.fingerprint, admin.comment)));
+    text.extend(
+        others
+            .iter()
+            .map(|admin| format!("  NOT for {}: age can't use a key of the type {}\n", admin.fingerprint, admin.kind)),
+    );
+    print_result(
+        args.output,
+        &json!({"file": args.out.to_string_lossy(), "recipients": recipients, "left-out": others}),
+        &text,
+    )
+    .map(|()| exit)
+}

@@ -1,0 +1,127 @@
+//! `kubeboot release`: lists a machine's releases, and inspects or verifies release files.
+
+use std::path::{Path, PathBuf};
+
+use model::exit::Exit;
+use model::health::HealthCheckResult;
+use model::paths;
+use model::release::{ReleaseKeys, ReleaseReadError};
+use model::upgrade::status::{ReleaseStatus, render_history, render_slots};
+use protocol::admin::maintenance::MaintenanceRequest;
+use serde_json::json;
+
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::output::{self, build_error, print_result};
+use crate::cli::target::Target;
+use crate::host::machine::sources::read_public_key_file;
+use crate::host::upgrade::staging::{IncomingRelease, open_regular_file, read_tail};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  kubeboot --node 10.0.0.11 release list")]
+pub struct Args {
+    #[command(subcommand)]
+    command: ReleaseCommand,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t, global = true)]
+    output: OutputFormat,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum ReleaseCommand {
+    /// Show a machine's slots, what its upgrade is doing, its history and its verdicts
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.11 release list")]
+    List,
+    /// Show what a release file says about itself, without verifying it
+    #[command(after_help = "Example:\n  kubeboot release inspect kubeboot-1.37.2-2.release")]
+    Inspect {
+        /// A release file on this computer
+        file: PathBuf,
+    },
+    /// Verify the signature and every block of a release file, or of the releases in a machine's slots
+    #[command(after_help = "Examples:\n  \
+        kubeboot release verify kubeboot-1.37.2-2.release --keys release.pub\n  \
+        kubeboot --node 10.0.0.11 release verify\n\n\
+        A machine discards a damaged copy. If that release runs, the machine returns to its previous one.")]
+    Verify {
+        /// A release file on this computer [default: the machine's slots]
+        file: Option<PathBuf>,
+        /// The minisign public keys to trust, one per line [default: those of this machine's OS image]
+        #[arg(long, value_name = "FILE", requires = "file")]
+        keys: Option<PathBuf>,
+    },
+}
+
+pub fn run(args: &Args, target: &Target) -> Exit {
+    let result = match &args.command {
+        ReleaseCommand::List => list_releases(args.output, target),
+        ReleaseCommand::Inspect { file } => inspect_file(args.output, file),
+        ReleaseCommand::Verify { file: Some(_), .. } if target.first_flag().is_some() => {
+            let fix = "leave out --node. To ask whether a machine accepts a file: kubeboot upgrade FILE --plan";
+            Err(build_error(Exit::BadInput, "Nothing was verified", "a file is verified on this computer", fix))
+        }
+        ReleaseCommand::Verify { file: Some(file), keys } => {
+            verify_file(file, keys.as_deref()).and_then(|result| print_verification(args.output, &[result]))
+        }
+        ReleaseCommand::Verify { file: None, .. } => target
+            .call(MaintenanceRequest::ReleaseVerify {})
+            .and_then(|results: Vec<_>| print_verification(args.output, &results)),
+    };
+    output::finish_command("release", args.output, result)
+}
+
+fn list_releases(output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {
+    let status: ReleaseStatus = target.call(MaintenanceRequest::ReleaseList {})?;
+    let ReleaseStatus { active, table, progress } = &status;
+    let heading = format!("The machine runs {} from {} ({}).\n", active.version, active.location, active.reason);
+    print_result(output, &status, &[heading, render_slots(table, progress), render_history(table)].concat())?;
+    Ok(Exit::Success)
+}
+
+fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError> {
+    let read = || read_tail(&mut open_regular_file(path)?)?.parse_unverified_manifest();
+    let (manifest, digest) = read().map_err(|error: ReleaseReadError| {
+        build_error(
+            Exit::BadInput,
+            "The release can't be inspected",
+            format!("{}: {error}", path.display()),
+            "name a complete release file on this computer.",
+        )
+    })?;
+    let mut lines = vec![
+        ("version", manifest.version.to_string()),
+        ("digest", digest.to_string()),
+        ("signature", "not verified: kubeboot release verify does that".to_owned()),
+        ("expires", manifest.expires.to_string()),
+        ("upgrades", format!("{} or later, within one minor version", manifest.upgradable_from)),
+        ("OS level", format!("{} to {}", manifest.os.min, manifest.os.max)),
+        ("reboot", if manifest.needs_reboot { "needed" } else { "not needed" }.to_owned()),
+    ];
+    lines.extend(manifest.revoked_keys.iter().map(|key| ("revokes", key.to_string())));
+    lines.extend(manifest.components.iter().map(|(name, version)| (name.as_str(), version.clone())));
+    let text: String = lines.iter().map(|(name, value)| format!("{name:<11} {value}\n")).collect();
+    print_result(output, &json!({"digest": digest, "manifest": manifest}), &text).map(|()| Exit::Success)
+}
+
+fn verify_file(path: &Path, keys: Option<&Path>) -> Result<HealthCheckResult, CommandError> {
+    let key_file = keys.unwrap_or(Path::new(paths::RELEASE_KEYS));
+    let reject = |reason: String| {
+        let fix = "name the public keys with --keys. The builder writes its own to ~/.cache/kubeboot/keys/release.pub.";
+        build_error(Exit::BadInput, "Nothing was verified", format!("{}: {reason}", key_file.display()), fix)
+    };
+    let text = read_public_key_file(key_file).map_err(|error| reject(error.to_string()))?;
+    let keys = ReleaseKeys::parse(&text).map_err(|error| reject(error.to_string()))?;
+    let verify = || IncomingRelease::open(&mut open_regular_file(path)?, &keys)?.verify_blocks();
+    let result =
+        verify().map(|release| format!("release {}, signed by the key {}", release.manifest.version, release.key));
+    Ok(HealthCheckResult::new(path.display().to_string(), result.map_err(|error| error.to_string())))
+}
+
+fn print_verification(output: OutputFormat, results: &[HealthCheckResult]) -> Result<Exit, CommandError> {
+    let format =
+        |it: &HealthCheckResult| format!("{} {}: {}\n", if it.pass { "ok  " } else { "FAIL" }, it.check, it.observed);
+    let text =
+        if results.is_empty() { "Both slots are empty.".to_owned() } else { results.iter().map(format).collect() };
+    print_result(output, &results, &text)?;
+    Ok(if results.iter().all(|result| result.pass) { Exit::Success } else { Exit::Failure })
+}

@@ -1,0 +1,60 @@
+//! `kubeboot rollback`: returns a machine to its previous release, or ends its upgrade.
+
+use model::exit::Exit;
+use model::upgrade::status::ReleaseStatus;
+use protocol::admin::RequestError;
+use protocol::admin::maintenance::MaintenanceRequest;
+
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::output::{self, print_result};
+use crate::cli::target::Target;
+use crate::cli::upgrade::{REBOOT_ALLOWANCE, follow_history};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  \
+    kubeboot --node 10.0.0.11 rollback --wait\n\n\
+    The machine returns to the committed release in its other slot, or else to its factory release. It needs no\n\
+    cluster for that. The release that it leaves is condemned: only upgrade --force tries it again.\n\
+    If an upgrade is waiting for its trial, the command only cancels that upgrade.")]
+pub struct Args {
+    /// Reboot, without a drain, instead of swapping the programs while pods run
+    #[arg(long)]
+    reboot: bool,
+    /// Go back further, although the latest upgrade or rollback has already gone back
+    #[arg(long)]
+    force: bool,
+    /// Wait until the previous release runs
+    #[arg(long)]
+    wait: bool,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+pub fn run(args: &Args, target: &Target) -> Exit {
+    output::finish_command("rollback", args.output, roll_back_machine(args, target).map(|()| Exit::Success))
+}
+
+fn roll_back_machine(args: &Args, target: &Target) -> Result<(), CommandError> {
+    let status: ReleaseStatus = target.call(MaintenanceRequest::Rollback { reboot: args.reboot, force: args.force })?;
+    let request = status.table.history.last();
+    if !args.wait {
+        return print_result(args.output, &status, &request.map(ToString::to_string).unwrap_or_default());
+    }
+    let first = request.map_or(0, |entry| entry.number);
+    let status =
+        follow_history(target, args.output, first, REBOOT_ALLOWANCE, |it| it.is_settled().then(|| it.clone()))?;
+    let state = format!("The machine runs {}.", status.active.version);
+    match &status.progress.recovery_problem {
+        Some(problem) => Err(RequestError::new(
+            Exit::Failure,
+            "The node is not healthy after the rollback",
+            problem,
+            "see: kubeboot status",
+        )
+        .with_state(state)
+        .into()),
+        None => print_result(args.output, &status, &state),
+    }
+}

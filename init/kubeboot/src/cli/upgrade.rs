@@ -1,0 +1,249 @@
+//! `kubeboot upgrade`: sends a release to a machine, and follows its trial.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use model::console_text::{ErrorReport, LastMessage};
+use model::exit::Exit;
+use model::slots::{HistoryEntry, SlotState};
+use model::upgrade::UpgradeOptions;
+use model::upgrade::plan::UpgradePlan;
+use model::upgrade::source::ReleaseSource;
+use model::upgrade::status::{ReleaseStatus, suggest_fix};
+use model::upgrade::trial::compute_trial_limit;
+use protocol::admin::maintenance::{MaintenanceRequest, UpgradeMessage};
+use protocol::admin::{AdminRequest, RequestError};
+use serde_json::json;
+
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::node::DrainArgs;
+use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
+use crate::cli::target::{RequestScope, Target};
+use crate::host::admin::output::{AbortError, AnswerSink, LineSink};
+use crate::host::upgrade::staging::{RangeReader, open_regular_file};
+use crate::host::{clock, wait};
+
+const SUMMARY: &str = "The machine was not upgraded";
+/// How long `--wait` allows for reboots and snapshots, beyond the limits of the drain and the trial.
+pub(super) const REBOOT_ALLOWANCE: Duration = Duration::from_secs(30 * 60);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    kubeboot --node 10.0.0.11 upgrade kubeboot-1.37.2-2.release --plan\n  \
+    kubeboot --node 10.0.0.11 upgrade kubeboot-1.37.2-2.release --wait\n  \
+    kubeboot --node 10.0.0.11 upgrade https://example.org/kubeboot-1.37.2-2.release --reboot\n  \
+    kubeboot --node 10.0.0.11 upgrade volume:USB/kubeboot-1.37.2-2.release\n\n\
+    Pods keep running, unless the machine reboots. It commits the release when its health checks keep passing, and\n\
+    otherwise returns to the committed one by itself. An interrupted transfer continues when the command is repeated.\n\n\
+    Exit status: 0 when the trial was requested (with --wait: committed), 1 when the upgrade failed, 5 when there is no\n\
+    verdict yet, 7 when the release is refused.")]
+pub struct Args {
+    /// A file on this computer, a URL that the machine downloads, or volume:LABEL/PATH on a volume of the machine
+    #[arg(value_name = "FILE|URL")]
+    source: String,
+    /// Change nothing: show what would restart, the disk space, and the rules that refuse the release
+    #[arg(long, conflicts_with = "wait")]
+    plan: bool,
+    /// Drain the node and reboot into the release, instead of swapping its programs while pods run
+    #[arg(long)]
+    reboot: bool,
+    /// Wait for the verdict
+    #[arg(long)]
+    wait: bool,
+    /// Accept a condemned or an older release, and an unhealthy etcd or node. Nothing else is waived
+    #[arg(long)]
+    force: bool,
+    /// How long all health checks must keep passing
+    #[arg(long, value_name = "SECONDS", default_value_t = UpgradeOptions::DEFAULT.hold)]
+    hold: u32,
+    /// How long health checks may fail before the machine returns to the committed release
+    #[arg(long, value_name = "SECONDS", default_value_t = UpgradeOptions::DEFAULT.timeout)]
+    timeout: u32,
+    #[command(flatten)]
+    drain: DrainArgs,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+pub fn run(args: &Args, target: &Target) -> Exit {
+    output::finish_command("upgrade", args.output, upgrade_machine(args, target))
+}
+
+fn upgrade_machine(args: &Args, target: &Target) -> Result<Exit, CommandError> {
+    let mut answer = UpgradeAnswer::default();
+    let sent = send_release(args, target, &mut answer);
+    let plan = match (answer.plan, sent) {
+        (Some(plan), Err(error)) if args.output == OutputFormat::Json => {
+            return print_json(&json!({"plan": plan, "error": error.to_json("upgrade")})).map(|()| error.exit);
+        }
+        (_, Err(error)) => return Err(error),
+        (Some(plan), Ok(_)) => plan,
+        (None, Ok(_)) => {
+            return Err(build_error(
+                Exit::Failure,
+                SUMMARY,
+                "the answer has no plan",
+                "use the kubeboot of the node's release.",
+            ));
+        }
+    };
+    let Some(requested) = answer.requested.filter(|_| args.wait) else {
+        let text = answer.requested.map_or("", |_| "The trial begins. To follow it: kubeboot release list");
+        return print_result(args.output, &json!({"plan": plan}), text).map(|()| Exit::Success);
+    };
+    let drain = Duration::from_secs(plan.options.drain_timeout.unwrap_or_default().into());
+    let limit = 2 * compute_trial_limit(&plan.options) + drain + REBOOT_ALLOWANCE;
+    let (last, status) = follow_history(target, args.output, requested, limit, |status| {
+        let last = status.table.history.iter().rfind(|entry| entry.digest == plan.digest)?;
+        let is_postponed =
+            last.state == SlotState::Pending && last.number > requested && status.active.digest != plan.digest;
+        (status.is_settled() || (is_postponed && !status.progress.is_swapping)).then(|| (last.clone(), status.clone()))
+    })?;
+    if last.state != SlotState::Committed {
+        return Err(explain_outcome(&last, &status));
+    }
+    let text = format!("The machine runs {}.", plan.to);
+    print_result(args.output, &json!({"plan": plan, "status": status}), &text).map(|()| Exit::Success)
+}
+
+fn explain_outcome(last: &HistoryEntry, status: &ReleaseStatus) -> CommandError {
+    let retry = "the machine tries again by itself once it is healthy. To cancel that: kubeboot rollback";
+    CommandError {
+        exit: if last.state == SlotState::Pending { Exit::Timeout } else { Exit::Failure },
+        report: ErrorReport {
+            summary: SUMMARY.to_owned(),
+            reasons: vec![last.reason.clone()],
+            state: format!("It runs {}, and {} is {}.", status.active.version, last.version, last.state),
+            fix: vec![suggest_fix(last.state).unwrap_or(retry).to_owned()],
+        },
+    }
+}
+
+/// What the node has answered so far.
+#[derive(Default)]
+struct UpgradeAnswer {
+    plan: Option<UpgradePlan>,
+    /// The number of the request in the machine's history.
+    requested: Option<u64>,
+}
+
+fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Result<Exit, CommandError> {
+    let (source, file) = open_source(&args.source)?;
+    let Args { reboot, force, hold, timeout, plan: plan_only, .. } = *args;
+    let options = UpgradeOptions { reboot, force, hold, timeout, drain_timeout: args.drain.timeout() };
+    let request = AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
+        source,
+        options,
+        plan_only,
+        now: clock::unix_seconds(),
+    });
+    request.validate()?;
+    let style =
+        ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left").expect("a valid template");
+    let bar = ProgressBar::no_length().with_style(style);
+    let lines = LineSink::new(|line| {
+        // A later release may send messages that this one does not know.
+        match serde_json::from_str(line) {
+            Ok(UpgradeMessage::Plan(plan)) => print_progress(args.output, &answer.plan.insert(plan).render()),
+            Ok(UpgradeMessage::Progress { done, total }) => {
+                bar.set_length(total);
+                bar.set_position(done);
+            }
+            Ok(UpgradeMessage::Requested(number)) => answer.requested = Some(number),
+            Err(_) => {}
+        }
+        Ok(())
+    });
+    target.connect(RequestScope::Machine)?.stream(&request, &mut UploadingSink { lines, file })
+}
+
+type OfferedFile = Option<Box<dyn RangeReader>>;
+
+fn open_source(text: &str) -> Result<(ReleaseSource, OfferedFile), CommandError> {
+    let reject = |reason: String| {
+        build_error(Exit::BadInput, SUMMARY, reason, "name a release file, an http(s) URL or volume:LABEL/PATH.")
+    };
+    match text.split_once("://") {
+        Some(("http" | "https", _)) => Ok((ReleaseSource::Url(text.to_owned()), None)),
+        Some((scheme, _)) => Err(reject(format!("the scheme {scheme} is not supported"))),
+        None if text.starts_with("volume:") => {
+            Ok((ReleaseSource::Volume(text.parse().map_err(str::to_owned).map_err(reject)?), None))
+        }
+        None => {
+            let opened = open_regular_file(Path::new(text)).and_then(|mut file| Ok((file.length()?, file)));
+            let (length, file) = opened.map_err(|error| reject(format!("{text}: {error}")))?;
+            Ok((ReleaseSource::Upload { length }, Some(Box::new(file))))
+        }
+    }
+}
+
+/// Receives the answer, and supplies the parts of the file that the node asks for.
+struct UploadingSink<S> {
+    lines: S,
+    file: OfferedFile,
+}
+
+impl<S: AnswerSink> AnswerSink for UploadingSink<S> {
+    fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError> {
+        self.lines.write_part(bytes)
+    }
+
+    fn keep_alive(&mut self) -> Result<(), AbortError> {
+        Ok(())
+    }
+
+    fn read_upload(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.file.as_mut().ok_or(io::ErrorKind::NotFound)?.read_range(offset, buffer)
+    }
+}
+
+fn print_progress(output: OutputFormat, text: &str) {
+    if output == OutputFormat::Text {
+        // The upgrade goes on without a reader.
+        let _ = print_text(&sanitize_lines(text));
+    }
+}
+
+/// Prints the machine's history from the entry `next` on, until `find_end` returns a value. The machine does not answer
+/// while its agent restarts or it reboots, so errors end nothing.
+pub(super) fn follow_history<T>(
+    target: &Target,
+    output: OutputFormat,
+    mut next: u64,
+    limit: Duration,
+    find_end: impl Fn(&ReleaseStatus) -> Option<T>,
+) -> Result<T, CommandError> {
+    let mut last_activity = LastMessage::default();
+    let result = wait::wait_until("the machine to finish", limit, POLL_INTERVAL, || {
+        let activity = match target.call::<ReleaseStatus>(MaintenanceRequest::ReleaseList {}) {
+            Ok(status) => {
+                let first = next;
+                for entry in status.table.history.iter().filter(|entry| entry.number >= first) {
+                    print_progress(output, &entry.to_string());
+                    next = entry.number.saturating_add(1);
+                }
+                if let Some(end) = find_end(&status) {
+                    return Ok(end);
+                }
+                status.progress.activity.unwrap_or_else(|| "starting".to_owned())
+            }
+            Err(error) if error.exit == Exit::Failure => "the machine does not answer".to_owned(),
+            Err(error) => error.report.reasons.join("; "),
+        };
+        if last_activity.update(&activity) {
+            print_progress(output, &format!("  {activity}"));
+        }
+        Err(activity)
+    });
+    result.map_err(|timeout| {
+        let fix = "look at its console, or later at: kubeboot release list";
+        RequestError::new(Exit::Timeout, "The machine has not finished", timeout, fix)
+            .with_state("It continues by itself.")
+            .into()
+    })
+}

@@ -1,0 +1,259 @@
+//! Handles maintenance requests: drains, reboots, snapshots and backups here, upgrades in `upgrade.rs`.
+
+use std::io::Read as _;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use model::etcd::snapshots::SnapshotKind;
+use model::exit::Exit;
+use model::paths;
+use protocol::admin::key_line::AdminKeyLine;
+use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
+use protocol::admin::{KEEPALIVE_INTERVAL, RequestError};
+use serde_json::json;
+
+use crate::host::admin::output::{AbortError, AnswerSink, write_json};
+use crate::host::admin::service::Caller;
+use crate::host::admin::upgrade;
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::etcd::{self, backup, snapshots};
+use crate::host::kubernetes::maintenance;
+use crate::host::kubernetes::node_removal::RemovalStepError;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::staging::lock_maintenance;
+use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
+use crate::host::{files, wait};
+
+/// How long etcd must be without a quorum before a restore.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why a maintenance request ends early.
+pub(super) enum MaintenanceError {
+    /// An operation failed, and changed nothing.
+    Host(HostError),
+    /// An error that lacks only the request's summary.
+    Explained(RequestError),
+    Aborted(AbortError),
+}
+
+impl From<HostError> for MaintenanceError {
+    fn from(error: HostError) -> Self {
+        MaintenanceError::Host(error)
+    }
+}
+
+impl From<AbortError> for MaintenanceError {
+    fn from(error: AbortError) -> Self {
+        MaintenanceError::Aborted(error)
+    }
+}
+
+/// The exit code of the command, or why the request ended early.
+pub(super) type MaintenanceResult = Result<u8, MaintenanceError>;
+
+pub(super) fn refuse(reason: impl ToString, fix: &str) -> MaintenanceError {
+    MaintenanceError::Explained(RequestError::new(Exit::Rejected, "", reason, fix))
+}
+
+pub(super) fn fail(reason: impl ToString, state: &str, fix: &str) -> MaintenanceError {
+    MaintenanceError::Explained(RequestError::new(Exit::Failure, "", reason, fix).with_state(state))
+}
+
+/// `admins` are the recipients of a backup.
+pub(super) fn handle_request(
+    root: &SystemRoot,
+    caller: &Caller,
+    request: &MaintenanceRequest,
+    admins: &[AdminKeyLine],
+    sink: &mut dyn AnswerSink,
+) -> Result<u8, AbortError> {
+    let summary = request.failure_summary();
+    dispatch_request(root, caller, request, admins, sink).map_err(|error| match error {
+        MaintenanceError::Host(error) => {
+            let fix = error.root_cause().suggest_fix().unwrap_or("remove the cause, and run the command again.");
+            RequestError::new(Exit::Failure, summary, error, fix).into()
+        }
+        MaintenanceError::Explained(error) => RequestError { what: summary.to_owned(), ..error }.into(),
+        MaintenanceError::Aborted(error) => error,
+    })
+}
+
+fn dispatch_request(
+    root: &SystemRoot,
+    caller: &Caller,
+    request: &MaintenanceRequest,
+    admins: &[AdminKeyLine],
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let this_node = ThisNode::load(root)?;
+    if !this_node.is_control_plane() && !request.is_allowed_on_workers() {
+        return Err(refuse("this machine is a worker", "name a control plane with --node."));
+    }
+    match request {
+        MaintenanceRequest::ReleaseList {} => Ok(write_json(sink, &read_release_status(root)?)?),
+        MaintenanceRequest::EtcdList {} => Ok(write_json(sink, &snapshots::list_snapshots(root))?),
+        _ if maintenance::is_shutting_down(root) => Err(refuse("the machine is stopping", "wait until it is back.")),
+        MaintenanceRequest::Upgrade { source, options, plan_only, now } => {
+            let request =
+                upgrade::UpgradeRequest { source, options: *options, plan_only: *plan_only, admin_time: *now };
+            upgrade::stage_release(root, &this_node, caller, &request, sink)
+        }
+        MaintenanceRequest::Rollback { reboot, force } => {
+            upgrade::request_rollback(root, &this_node, caller, *reboot, *force, sink)
+        }
+        MaintenanceRequest::ReleaseVerify {} => upgrade::verify_releases(root, sink),
+        MaintenanceRequest::Node { name, .. } if *name != this_node.node.name => {
+            Err(refuse(format!("this machine is {}, not {name}", this_node.node.name), "name its address with --node."))
+        }
+        MaintenanceRequest::Node { action, drain_timeout, force, .. } => {
+            let result = maintain_node(root, &this_node, *action, *drain_timeout, *force, sink);
+            if maintenance::uncordon_if_marked(root).is_err() {
+                wake_supervisor(root);
+            }
+            result
+        }
+        MaintenanceRequest::EtcdSnapshot {} => {
+            let name =
+                run_with_keepalives(sink, || snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Manual))?;
+            let mut snapshots = snapshots::list_snapshots(root);
+            snapshots.retain(|snapshot| snapshot.name == name);
+            Ok(write_json(sink, &snapshots)?)
+        }
+        MaintenanceRequest::EtcdRestore { snapshot } => restore_snapshot(root, &this_node, snapshot, sink),
+        MaintenanceRequest::Backup {} => send_backup(root, &this_node, admins, sink),
+    }
+}
+
+fn maintain_node(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    action: NodeAction,
+    drain_timeout: Option<u32>,
+    force: bool,
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let _lock = lock_maintenance(root)?;
+    let is_checked = action != NodeAction::Drain && !force;
+    if is_checked && !read_release_status(root)?.is_settled() {
+        return Err(refuse("an upgrade or a rollback has not ended", "wait for it, or add --force."));
+    }
+    let check_etcd = || match is_checked && this_node.is_control_plane() {
+        true => etcd::check_all_members(root, this_node.node.address)
+            .map_err(|error| refuse(error, "repair etcd first, or add --force.")),
+        false => Ok(()),
+    };
+    check_etcd()?;
+    let not_drained = |error: HostError| {
+        let state = "Pods that moved stay where they are. The node is cordoned only if it was before.";
+        fail(
+            error,
+            state,
+            "remove the cause, or give a longer --drain-timeout. A reboot or a shutdown also has --without-drain.",
+        )
+    };
+    if let Some(seconds) = drain_timeout
+        && (action == NodeAction::Drain || maintenance::has_other_nodes(root, this_node).map_err(not_drained)?)
+    {
+        let mut keepalive = Keepalive::start();
+        let drained = maintenance::drain_this_node(root, this_node, Duration::from_secs(seconds.into()), &mut || {
+            keepalive.send_if_due(sink)
+        });
+        drained.map_err(|error| match error {
+            RemovalStepError::Failed(error) => not_drained(error),
+            RemovalStepError::Aborted(error) => error.into(),
+        })?;
+        check_etcd()?;
+    }
+    match action {
+        // The admin asked for this cordon, so the admin ends it.
+        NodeAction::Drain => files::remove_file(&root.path(paths::CORDON_MARKER)).context(paths::CORDON_MARKER)?,
+        NodeAction::Reboot => maintenance::stop_machine(root, "reboot")?,
+        NodeAction::Shutdown => maintenance::stop_machine(root, "poweroff")?,
+    }
+    Ok(write_json(sink, &json!({"node": this_node.node.name, "action": action}))?)
+}
+
+fn restore_snapshot(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    name: &str,
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let _lock = lock_maintenance(root)?;
+    if !snapshots::list_snapshots(root).iter().any(|snapshot| snapshot.name == name) {
+        return Err(refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list"));
+    }
+    if !read_release_status(root)?.is_settled() {
+        return Err(refuse(
+            "an upgrade or a rollback has not ended",
+            "wait for it, or end it: kubeboot rollback --wait",
+        ));
+    }
+    let address = this_node.node.address;
+    let urls = [vec![etcd::format_client_url(address)], etcd::list_other_client_urls(root, address)].concat();
+    // Neither a certificate that can't be read nor an election is a lost quorum.
+    etcd::EtcdClient::new(root, &urls[0])?;
+    let find_quorum = || etcd::connect_to_healthy_member(root, &urls).map_err(|error| error.to_string());
+    if let Ok((_, members)) =
+        run_with_keepalives(sink, || wait::wait_until("a quorum", QUORUM_TIMEOUT, Duration::from_secs(2), find_quorum))
+    {
+        let reason =
+            format!("etcd has a healthy quorum (members: {}), whose newer data a restore would lose", members.len());
+        return Err(refuse(reason, "replace a broken control plane instead: kubeboot node remove"));
+    }
+    sink.keep_alive()?;
+    run_with_keepalives(sink, || snapshots::prepare_restore(root, &this_node.node, name))?;
+    maintenance::stop_machine(root, "reboot")
+        .map_err(|error| fail(error, "etcd starts from the snapshot at the next boot.", "restart the machine."))?;
+    Ok(write_json(sink, &json!({"restored": name}))?)
+}
+
+fn send_backup(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    admins: &[AdminKeyLine],
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let recipients: Vec<_> =
+        admins.iter().filter(|key| key.kind == backup::RECIPIENT_KEY_TYPE).map(AdminKeyLine::text).collect();
+    if recipients.is_empty() {
+        return Err(refuse("no admin has a key of the type ssh-ed25519", "add one: kubeboot admin add"));
+    }
+    let mut file = run_with_keepalives(sink, || backup::create_encrypted_backup(root, this_node, &recipients))?;
+    let mut buffer = vec![0; 256 << 10];
+    while let count @ 1.. = file.read(&mut buffer).context("can't read the backup")? {
+        sink.write_part(&buffer[..count])?;
+    }
+    Ok(Exit::Success.code())
+}
+
+/// Limits how often a loop sends keepalives, each of which looks the admin up.
+struct Keepalive(Instant);
+
+impl Keepalive {
+    fn start() -> Self {
+        Keepalive(Instant::now())
+    }
+
+    fn send_if_due(&mut self, sink: &mut dyn AnswerSink) -> Result<(), AbortError> {
+        if self.0.elapsed() < KEEPALIVE_INTERVAL {
+            return Ok(());
+        }
+        self.0 = Instant::now();
+        sink.keep_alive()
+    }
+}
+
+/// Runs work that can't be interrupted, and meanwhile tells the client to keep waiting.
+pub(super) fn run_with_keepalives<T: Send>(sink: &mut dyn AnswerSink, work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let (running, ended) = mpsc::channel::<()>();
+        let worker = scope.spawn(move || {
+            let _running = running;
+            work()
+        });
+        while ended.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) && sink.keep_alive().is_ok() {}
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}

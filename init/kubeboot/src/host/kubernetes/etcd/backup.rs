@@ -1,0 +1,110 @@
+//! A backup is a tar archive with a snapshot of etcd, the cluster's keys and its shared settings. It leaves the machine
+//! only encrypted by age, for the ssh keys of the admins.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
+use model::paths;
+use model::plan::record::NodeIdentity;
+use model::settings::shared::{self, SharedSettings};
+use zeroize::Zeroizing;
+
+use crate::host::error::{Context, HostError};
+use crate::host::files;
+use crate::host::kubernetes::etcd::snapshots::WorkFolder;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+
+/// The only type of admin key that age can encrypt for.
+pub const RECIPIENT_KEY_TYPE: &str = "ssh-ed25519";
+const MAX_SMALL_FILE_LENGTH: u64 = 64 << 10;
+const MAX_ENTRIES: usize = 256;
+/// etcd does not recommend a larger database.
+pub const MAX_BACKUP_LENGTH: u64 = 8 << 30;
+
+/// Creates an encrypted backup. Returns its file, which has no name and disappears when it is closed.
+pub fn create_encrypted_backup(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    recipients: &[String],
+) -> Result<File, HostError> {
+    let work = WorkFolder::create(root)?;
+    let (snapshot, encrypted) = (work.save_snapshot(root, &this_node.node)?, work.path.join("backup"));
+    let mut age = Command::new(format!("{}/bin/age", paths::RELEASE_MOUNT));
+    age.args(recipients.iter().map(|key| format!("--recipient={key}"))).arg("--output").arg(&encrypted);
+    let mut age = age.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().context("can't start age")?;
+    let written = write_archive(root, this_node, &snapshot, age.stdin.take().expect("standard input is piped"));
+    let output = age.wait_with_output()?;
+    if !output.status.success() {
+        return Err(HostError::unexpected(String::from_utf8_lossy(&output.stderr).trim()).context("age failed"));
+    }
+    written?;
+    Ok(File::open(encrypted)?)
+}
+
+fn write_archive(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    snapshot: &Path,
+    output: impl Write,
+) -> Result<(), HostError> {
+    let mut archive = tar::Builder::new(output);
+    archive.sparse(false);
+    let settings = shared::render_toml(&this_node.settings);
+    let mut header = tar::Header::new_gnu();
+    header.set_size(settings.len() as u64);
+    header.set_mode(0o600);
+    archive.append_data(&mut header, BACKUP_SETTINGS, settings.as_bytes())?;
+    for (path, _) in list_backup_files() {
+        archive.append_path_with_name(root.path(path), &path[1..]).context(path)?;
+    }
+    archive.append_path_with_name(snapshot, BACKUP_SNAPSHOT)?;
+    Ok(archive.finish()?)
+}
+
+/// Writes the keys of a decrypted backup, and restores its snapshot for this node. Returns the cluster's settings.
+/// An incomplete backup changes nothing.
+pub fn restore_backup(
+    root: &SystemRoot,
+    node: &NodeIdentity,
+    mut backup: impl Read,
+) -> Result<SharedSettings, HostError> {
+    let mut start = [0; 18];
+    backup.read_exact(&mut start)?;
+    if start == *b"age-encryption.org" {
+        return Err(HostError::unexpected("it is still encrypted"));
+    }
+    let work = WorkFolder::create(root)?;
+    let snapshot = work.path.join(BACKUP_SNAPSHOT);
+    let mut contents = BTreeMap::new();
+    for entry in tar::Archive::new(start.chain(backup)).entries()?.take(MAX_ENTRIES) {
+        // The error would quote the bytes, which may be those of a key.
+        let entry = entry.map_err(|_| HostError::unexpected("expected a tar archive, found something else"))?;
+        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        if name == BACKUP_SNAPSHOT {
+            io::copy(&mut entry.take(MAX_BACKUP_LENGTH), &mut File::create(&snapshot)?)?;
+        } else {
+            let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_SMALL_FILE_LENGTH as usize));
+            entry.take(MAX_SMALL_FILE_LENGTH).read_to_end(&mut bytes)?;
+            contents.insert(name, bytes);
+        }
+    }
+    let find = |name: &str| contents.get(name).ok_or_else(|| HostError::unexpected(format!("it has no file {name}")));
+    let settings =
+        shared::parse_toml(&String::from_utf8_lossy(find(BACKUP_SETTINGS)?)).map_err(HostError::unexpected)?;
+    list_backup_files().iter().try_for_each(|(path, _)| find(&path[1..]).map(drop))?;
+    work.restore_snapshot(root, node, &snapshot)?;
+    for (path, mode) in list_backup_files() {
+        let target = root.path(path);
+        // The boot's plan gives each folder its proper mode.
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(target.with_file_name("")).context(path)?;
+        files::write_atomic(&target, find(&path[1..])?, mode).context(path)?;
+    }
+    files::flush::flush_file_system(&File::open(root.path(paths::STATE))?)?;
+    Ok(settings)
+}

@@ -1,0 +1,176 @@
+//! Takes snapshots of etcd, and restores them, with etcd's own tools.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use model::certificates::{CertificateAuthority, LeafCertificate};
+use model::etcd::snapshots::{Snapshot, SnapshotKind, parse_snapshot_number, plan_snapshot};
+use model::hex::encode_hex;
+use model::kubernetes::select_loopback_address;
+use model::paths;
+use model::plan::record::NodeIdentity;
+use model::preflight::format_size;
+use nix::fcntl::Flock;
+
+use crate::host::error::{Context, HostError};
+use crate::host::files::flush::flush_file_system;
+use crate::host::kubernetes::etcd::{format_client_url, format_peer_url};
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::probe_pod::check_port;
+use crate::host::upgrade::surroundings::measure_disk_space;
+use crate::host::{files, process, random};
+
+const TOOL_TIMEOUT: Duration = Duration::from_secs(600);
+/// The data that the latest restore has replaced. It stays until the next restore.
+const REPLACED_MEMBER: &str = "/var/lib/kubeboot/replaced-etcd";
+
+/// Lists the snapshots, oldest first.
+pub fn list_snapshots(root: &SystemRoot) -> Vec<Snapshot> {
+    let describe = |path: PathBuf| {
+        let name = path.file_name()?.to_str().filter(|name| parse_snapshot_number(name).is_some())?.to_owned();
+        let metadata = path.metadata().ok()?;
+        Some(Snapshot { name, time: metadata.mtime().try_into().unwrap_or_default(), bytes: metadata.len() })
+    };
+    let files = files::list_directory(&root.path(paths::ETCD_SNAPSHOTS)).unwrap_or_default();
+    let mut snapshots: Vec<_> = files.into_iter().filter_map(describe).collect();
+    snapshots.sort_by_key(|snapshot| parse_snapshot_number(&snapshot.name));
+    snapshots
+}
+
+/// Returns the size of etcd's database, which is that of a snapshot.
+pub fn measure_database(root: &SystemRoot) -> u64 {
+    root.path(paths::ETCD_DATABASE).metadata().map(|metadata| metadata.len()).unwrap_or_default()
+}
+
+/// The folder for unfinished work. One process has it at a time, and it is deleted afterwards.
+pub(super) struct WorkFolder {
+    pub(super) path: PathBuf,
+    _lock: Flock<File>,
+}
+
+impl WorkFolder {
+    pub(super) fn create(root: &SystemRoot) -> Result<Self, HostError> {
+        let folder = root.path(paths::ETCD_SNAPSHOTS);
+        let create = || -> io::Result<Self> {
+            files::create_directory(&folder, 0o700)?;
+            files::sync_parent(&folder)?;
+            let work = WorkFolder {
+                _lock: files::lock_directory(&folder, Duration::from_secs(60))?,
+                path: folder.join("unfinished"),
+            };
+            remove_folder(&work.path)?;
+            files::create_directory(&work.path, 0o700).map(|()| work)
+        };
+        create().context(paths::ETCD_SNAPSHOTS)
+    }
+
+    /// Saves a snapshot of this machine's member, which needs no quorum. Returns the file.
+    pub(super) fn save_snapshot(&self, root: &SystemRoot, node: &NodeIdentity) -> Result<PathBuf, HostError> {
+        let (needed, spare) = (measure_database(root), measure_disk_space(root)?.spare());
+        if needed > spare {
+            let (needed, spare) = (format_size(needed), format_size(spare));
+            return Err(HostError::unexpected(format!("a snapshot needs {needed}, and /var can spare {spare}")));
+        }
+        let address = select_loopback_address(node.address);
+        // etcdctl would wait for a member that does not run.
+        check_port((address, model::etcd::CLIENT_PORT).into())
+            .map_err(HostError::unexpected)
+            .context("etcd does not run")?;
+        let (credential, file) = (LeafCertificate::EtcdHealthcheckClient.files().paths(), self.path.join("snapshot"));
+        let flags = [
+            format!("--endpoints={}", format_client_url(address)),
+            format!("--cacert={}", CertificateAuthority::Etcd.certificate_path()),
+            format!("--key={}", credential[0]),
+            format!("--cert={}", credential[1]),
+            "--dial-timeout=30s".to_owned(),
+        ];
+        run_snapshot_command("etcdctl", "save", &file, &flags).map(|()| file)
+    }
+
+    /// Builds the data of a cluster whose only member is this node, for [`install_restored_data`].
+    pub(super) fn restore_snapshot(
+        &self,
+        root: &SystemRoot,
+        node: &NodeIdentity,
+        file: &Path,
+    ) -> Result<(), HostError> {
+        let (data, url) = (self.path.join("data"), format_peer_url(node.address));
+        let flags = [
+            format!("--data-dir={}", data.display()),
+            format!("--name={}", node.name),
+            format!("--initial-cluster={}={url}", node.name),
+            format!("--initial-advertise-peer-urls={url}"),
+            // A former member that returns must not take this one for its peer.
+            format!("--initial-cluster-token={}", encode_hex(&random::generate_bytes::<16>())),
+            // Clients have seen later revisions than the snapshot's. This makes all of them list again.
+            "--bump-revision=1000000000".to_owned(),
+            "--mark-compacted".to_owned(),
+        ];
+        run_snapshot_command("etcdutl", "restore", file, &flags)?;
+        flush_file_system(&File::open(&data)?)?;
+        let target = root.path(paths::RESTORED_ETCD_DATA);
+        // An earlier result leaves in one step: the next boot would take half of one for a whole.
+        if files::exists(&target) {
+            rename_durably(&target, &self.path.join("earlier"))?;
+        }
+        rename_durably(&data.join("member"), &target).context(paths::RESTORED_ETCD_DATA)
+    }
+}
+
+impl Drop for WorkFolder {
+    fn drop(&mut self) {
+        let _ = remove_folder(&self.path);
+    }
+}
+
+/// Takes a snapshot, and then deletes the oldest ones of its kind. Returns its name.
+pub fn take_snapshot(root: &SystemRoot, node: &NodeIdentity, kind: SnapshotKind) -> Result<String, HostError> {
+    let (work, folder) = (WorkFolder::create(root)?, root.path(paths::ETCD_SNAPSHOTS));
+    let existing = list_snapshots(root);
+    let (name, outdated) = plan_snapshot(&existing, kind);
+    rename_durably(&work.save_snapshot(root, node)?, &folder.join(&name)).context(paths::ETCD_SNAPSHOTS)?;
+    outdated.iter().try_for_each(|snapshot| files::remove_file(&folder.join(&snapshot.name)))?;
+    Ok(name)
+}
+
+/// Verifies a snapshot, and prepares the data with which etcd starts at the next boot.
+pub fn prepare_restore(root: &SystemRoot, node: &NodeIdentity, name: &str) -> Result<(), HostError> {
+    WorkFolder::create(root)?.restore_snapshot(root, node, &root.path(paths::ETCD_SNAPSHOTS).join(name))
+}
+
+/// At a boot, before etcd starts: replaces its data with restored data, if there is any. Returns whether there was.
+pub fn install_restored_data(root: &SystemRoot) -> io::Result<bool> {
+    let [restored, member, replaced] =
+        [paths::RESTORED_ETCD_DATA, paths::ETCD_MEMBER, REPLACED_MEMBER].map(|path| root.path(path));
+    if !files::exists(&restored) {
+        return Ok(false);
+    }
+    if files::exists(&member) {
+        remove_folder(&replaced)?;
+        rename_durably(&member, &replaced)?;
+    }
+    rename_durably(&restored, &member).map(|()| true)
+}
+
+fn run_snapshot_command(tool: &str, verb: &str, file: &Path, flags: &[String]) -> Result<(), HostError> {
+    let file = file.to_string_lossy();
+    let arguments: Vec<&str> = ["snapshot", verb, &file].into_iter().chain(flags.iter().map(String::as_str)).collect();
+    let output = process::capture_output(&format!("{}/bin/{tool}", paths::RELEASE_MOUNT), &arguments, TOOL_TIMEOUT)?;
+    match output.status.success() {
+        true => Ok(()),
+        // The lines before the last one are a log.
+        false => Err(HostError::unexpected(output.stderr.lines().last().unwrap_or("it failed")).context(tool)),
+    }
+}
+
+fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::rename(from, to)?;
+    files::sync_parent(to).and_then(|()| files::sync_parent(from))
+}
+
+fn remove_folder(path: &Path) -> io::Result<()> {
+    if files::exists(path) { std::fs::remove_dir_all(path) } else { Ok(()) }
+}

@@ -1,0 +1,106 @@
+//! Downloads a release by HTTP or HTTPS, and resumes when a connection breaks. The signature makes a release
+//! trustworthy, not its server, so plain HTTP and redirects are allowed.
+
+use std::io::{self, ErrorKind, Read as _};
+use std::time::{Duration, Instant};
+
+use model::settings::Settings;
+use reqwest::blocking::{Client, Response};
+use reqwest::{NoProxy, Proxy, StatusCode, Url, header};
+
+use crate::host::error::{Context, HostError};
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::staging::RangeReader;
+use crate::host::{http, wait};
+
+/// How long one range may take, with all its attempts. The admin's client waits only a little longer for progress.
+pub const RANGE_TIMEOUT: Duration = Duration::from_secs(80);
+const MAX_ATTEMPTS: u32 = 6;
+
+/// A release on a web server.
+pub struct ReleaseDownload {
+    client: Client,
+    url: Url,
+    range_timeout: Duration,
+    /// The open response, and the offset of its next byte in the file.
+    stream: Option<(Response, u64)>,
+}
+
+impl ReleaseDownload {
+    /// Uses the machine's proxies, and its extra certificate authorities beside those of the system.
+    pub fn new(root: &SystemRoot, settings: &Settings, url: &str, range_timeout: Duration) -> Result<Self, HostError> {
+        let url = Url::parse(url).map_err(HostError::unexpected).context("the URL is not valid")?;
+        let roots = http::load_authorities(root, settings.registry.extra_cas.join("\n").as_bytes())?;
+        let mut client = http::configure_client(http::configure_tls(roots).with_no_client_auth())
+            .redirect(reqwest::redirect::Policy::limited(5))
+            .referer(false)
+            .timeout(range_timeout / 4);
+        let egress = &settings.egress;
+        let proxies = [egress.http_proxy.as_deref().map(Proxy::http), egress.https_proxy.as_deref().map(Proxy::https)];
+        for proxy in proxies.into_iter().flatten() {
+            let proxy = proxy.map_err(http::extract_cause).context("the proxy's URL is not valid")?;
+            client = client.proxy(proxy.no_proxy(NoProxy::from_string(&egress.no_proxy.join(","))));
+        }
+        Ok(ReleaseDownload { client: client.build().map_err(http::extract_cause)?, url, range_timeout, stream: None })
+    }
+
+    /// Asks for the file from `offset` on. A server without ranges sends it from its start.
+    fn request_from(&self, offset: u64) -> io::Result<(Response, u64)> {
+        let request = self.client.get(self.url.clone()).header(header::RANGE, format!("bytes={offset}-"));
+        let response = request.send().map_err(http::extract_cause)?;
+        match response.status() {
+            StatusCode::PARTIAL_CONTENT => Ok((response, offset)),
+            StatusCode::OK => Ok((response, 0)),
+            status => Err(io::Error::other(format!("expected status 200 or 206, found {status}"))),
+        }
+    }
+
+    /// Fills `buffer` from `*filled` on, over one connection.
+    fn receive(&mut self, offset: u64, buffer: &mut [u8], filled: &mut usize, deadline: Instant) -> io::Result<()> {
+        let start = offset + *filled as u64;
+        let open = self.stream.take().filter(|(_, position)| *position == start);
+        let (mut response, mut position) = open.map_or_else(|| self.request_from(start), Ok)?;
+        while *filled < buffer.len() {
+            let unwanted = start.saturating_sub(position) as usize;
+            if Instant::now() >= deadline {
+                let problem = if unwanted > 0 { "is too slow for one that ignores ranges" } else { "is too slow" };
+                return Err(io::Error::new(ErrorKind::TimedOut, format!("the server {problem}")));
+            }
+            let end = if unwanted > 0 { buffer.len().min(*filled + unwanted) } else { buffer.len() };
+            let count = response.read(&mut buffer[*filled..end]).map_err(http::extract_cause)?;
+            if count == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            position += count as u64;
+            *filled += if unwanted > 0 { 0 } else { count };
+        }
+        self.stream = Some((response, position));
+        Ok(())
+    }
+
+    /// Names the server, but not the rest of the URL, which may be a secret.
+    fn name_server(&self, error: &io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("{}: {error}", self.url.origin().ascii_serialization()))
+    }
+}
+
+impl RangeReader for ReleaseDownload {
+    fn length(&mut self) -> io::Result<u64> {
+        let no_length = || io::Error::other("the response has no Content-Length");
+        let length = self.request_from(0).and_then(|(response, _)| response.content_length().ok_or_else(no_length));
+        length.map_err(|error| self.name_server(&error))
+    }
+
+    fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let (deadline, mut filled, mut attempts) = (Instant::now() + self.range_timeout, 0, 1);
+        let mut backoff = wait::Backoff::new(self.range_timeout / 400, self.range_timeout / 10);
+        while let Err(error) = self.receive(offset, buffer, &mut filled, deadline) {
+            if attempts == MAX_ATTEMPTS || Instant::now() >= deadline {
+                return Err(self.name_server(&error));
+            }
+            attempts += 1;
+            backoff.pause();
+        }
+        Ok(())
+    }
+}

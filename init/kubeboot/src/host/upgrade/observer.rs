@@ -1,0 +1,199 @@
+//! Observes a node before and during a trial: health checks, crashes, and the surroundings.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use model::health::{self, HealthCheckResult};
+use model::kubernetes::static_pods::POD_NAMES;
+use model::paths;
+use model::upgrade::checks::{ReleaseProcess, check_program, check_workloads};
+use model::upgrade::surroundings::Disturbance;
+use model::upgrade::swap::list_programs;
+use model::upgrade::trial::{Crash, MAX_CRASHES};
+use protocol::admin::redact::redact_line;
+
+use crate::host::enrolment::channel::{Channel, ChannelTimeouts};
+use crate::host::enrolment::tls;
+use crate::host::error::HostError;
+use crate::host::kubernetes::health_checks::HealthObserver;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::probe_pod::ProbePod;
+use crate::host::upgrade::processes::list_release_processes;
+use crate::host::upgrade::surroundings;
+use crate::host::{files, process, systemd};
+
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
+/// The kubelet's limit. On a full node it would evict a user's pod to make room for the probe pod.
+const MAX_PODS: usize = 110;
+
+/// Observes the node under one release.
+pub struct TrialObserver {
+    root: SystemRoot,
+    pub this_node: ThisNode,
+    programs: Vec<&'static str>,
+    /// None until the boot has configured the node.
+    health: Option<HealthObserver>,
+    pub probe_pod: Option<ProbePod>,
+    /// How many pods must still fit on the node for the probe pod to start.
+    pub needed_room: usize,
+    has_admin_api_answered: bool,
+    /// The result of the release's `kubeboot plan`, once it has passed.
+    boot_check: Option<String>,
+    /// The last count of restarts of each unit, and of each folder with a container's logs.
+    restarts: BTreeMap<String, u32>,
+    boot_time: u64,
+}
+
+impl TrialObserver {
+    pub fn new(root: &SystemRoot) -> Result<Self, HostError> {
+        let this_node = ThisNode::load(root)?;
+        Ok(TrialObserver {
+            root: root.clone(),
+            programs: list_programs(&this_node.expected_state(String::new())),
+            this_node,
+            health: None,
+            probe_pod: None,
+            needed_room: 2,
+            has_admin_api_answered: false,
+            boot_check: None,
+            restarts: BTreeMap::new(),
+            boot_time: surroundings::read_boot_time(),
+        })
+    }
+
+    pub fn find_disturbance(&self) -> Option<Disturbance> {
+        surroundings::observe_surroundings(&self.root, &self.this_node, self.boot_time).find_disturbance()
+    }
+
+    /// Runs every check anew. Causes come before their consequences.
+    pub fn run_checks(&mut self) -> Vec<HealthCheckResult> {
+        let processes = list_release_processes(&self.root);
+        let mut results: Vec<_> = self.programs.iter().map(|program| check_program(program, &processes)).collect();
+        if !files::exists(&self.root.path(paths::EFFECTIVE_SETTINGS)) {
+            return results;
+        }
+        // The previous release's agent must not answer for this one.
+        if check_program("kubeboot-agent", &processes).pass {
+            results.push(HealthCheckResult::new("admin-api", self.check_admin_api()));
+        }
+        results.extend(self.run_node_checks(&processes));
+        results.push(check_program("coredns", &processes));
+        results.push(HealthCheckResult::new("next-boot", self.check_next_boot()));
+        results
+    }
+
+    fn run_node_checks(&mut self, processes: &[ReleaseProcess]) -> Vec<HealthCheckResult> {
+        let mut observer = match self.health.take().map_or_else(|| HealthObserver::new(&self.root, &self.this_node), Ok)
+        {
+            Ok(observer) => observer,
+            Err(error) => return vec![HealthCheckResult::new("api", Err(error.to_string()))],
+        };
+        observer.observe_for_trial();
+        let mut results = health::evaluate_checks(observer.expected(), observer.observed());
+        results.retain(|result| result.check != "system-pods");
+        // Without an answer the observer is dropped, so that the next one reads a renewed certificate.
+        let Some(Ok(pods)) = &observer.observed().pods else { return results };
+        let pod_count = processes.iter().filter(|process| process.program.starts_with("containerd-shim")).count();
+        if self.probe_pod.is_none() && pod_count + self.needed_room <= MAX_PODS {
+            self.probe_pod = ProbePod::start(&self.root, &self.this_node.settings).ok();
+        }
+        if self.probe_pod.is_none() {
+            results.push(HealthCheckResult::new("new-pod", Err("the node has no room for the probe pod".to_owned())));
+        }
+        // A user's own network plugin is not part of the release.
+        results.extend(self.probe_pod.iter().flat_map(|pod| pod.run_checks(pods, observer.expected().has_flannel)));
+        results.extend(check_workloads(pods));
+        self.health = Some(observer);
+        results
+    }
+
+    /// Connects only until it has succeeded, because the agent logs and limits connections that prove nothing.
+    fn check_admin_api(&mut self) -> Result<String, String> {
+        let address = (self.this_node.node.address, protocol::enrolment::PORT).into();
+        if !self.has_admin_api_answered {
+            let config = tls::build_client_config().map_err(|error| error.to_string())?;
+            Channel::connect(&address, config, ChannelTimeouts::default())
+                .map_err(|error| format!("{address}: {error}"))?;
+        }
+        self.has_admin_api_answered = true;
+        Ok(format!("{address} answers"))
+    }
+
+    /// A live swap runs no boot. `kubeboot plan` takes a boot's path up to its first change.
+    fn check_next_boot(&mut self) -> Result<String, String> {
+        if self.boot_check.is_none() {
+            let program = format!("{}/bin/kubeboot", paths::RELEASE_MOUNT);
+            process::run_program(&program, &["plan"], PROGRAM_TIMEOUT).map_err(|error| error.to_string())?;
+        }
+        Ok(self.boot_check.insert("kubeboot plan succeeds".to_owned()).clone())
+    }
+
+    /// Returns the crashes since the previous call. systemd and the kubelet count them, so none falls between two
+    /// observations, and no API server is needed.
+    pub fn collect_crashes(&mut self) -> Vec<Crash> {
+        let mut crashes = Vec::new();
+        let units = self.programs.iter().copied().filter(|program| !POD_NAMES.contains(program));
+        let units: Vec<&str> = ["kubeboot"].into_iter().chain(units).collect();
+        let states = systemd::read_properties_of_units(&units, &["NRestarts", "ActiveState"]).unwrap_or_default();
+        for (unit, state) in units.into_iter().zip(states) {
+            let restarts = state.get("NRestarts").and_then(|count| count.parse().ok()).unwrap_or_default();
+            // systemd does not repeat a boot that can't succeed.
+            let has_given_up = unit == "kubeboot" && state.get("ActiveState").is_some_and(|state| state == "failed");
+            let count = if has_given_up { MAX_CRASHES } else { self.count_new_restarts(unit.to_owned(), restarts) };
+            crashes.extend((count > 0).then(|| Crash {
+                program: unit.to_owned(),
+                count,
+                message: read_last_message(unit),
+            }));
+        }
+        for (program, folder) in list_log_folders(&self.root) {
+            // The kubelet names each log after the container's restart count.
+            let logs = files::list_directory(&folder).unwrap_or_default();
+            let restarts =
+                logs.iter().filter_map(|log| log.file_stem()?.to_str()?.parse().ok()).max().unwrap_or_default();
+            let count = self.count_new_restarts(folder.display().to_string(), restarts);
+            let message = || read_last_line(&folder.join(format!("{}.log", restarts - 1)));
+            crashes.extend((count > 0).then(|| Crash { program: program.to_owned(), count, message: message() }));
+        }
+        crashes
+    }
+
+    fn count_new_restarts(&mut self, key: String, restarts: u32) -> u32 {
+        self.restarts.insert(key, restarts).map_or(0, |before| restarts.saturating_sub(before))
+    }
+}
+
+/// Lists the log folders of the containers that run a program of the release.
+fn list_log_folders(root: &SystemRoot) -> Vec<(&'static str, PathBuf)> {
+    let find_container = |pod: PathBuf| {
+        let name = pod.file_name()?.to_str()?.strip_prefix("kube-system_")?;
+        let program = POD_NAMES.into_iter().chain(["coredns"]).find(|program| name.starts_with(program))?;
+        Some((program, pod.join(program)))
+    };
+    files::list_directory(&root.path("/var/log/pods"))
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(find_container)
+        .collect()
+}
+
+/// Returns the last line that a service's program has logged at this boot.
+pub fn read_last_message(unit: &str) -> String {
+    // The journal often can't tell the unit of a process that ends at once, but it knows the name of the stream.
+    let filter = if unit.starts_with("kubeboot-") {
+        format!("_SYSTEMD_UNIT={unit}.service")
+    } else {
+        format!("--identifier={unit}")
+    };
+    let arguments = ["--boot", "--quiet", "--output=cat", "--lines=1", &filter];
+    redact_line(process::run_program("journalctl", &arguments, PROGRAM_TIMEOUT).unwrap_or_default().trim())
+}
+
+/// Returns the last message in a container's log, without the time, the stream and the tag before it.
+fn read_last_line(log: &Path) -> String {
+    let line =
+        process::run_program("tail", &["--lines=1", &log.to_string_lossy()], PROGRAM_TIMEOUT).unwrap_or_default();
+    redact_line(line.trim().splitn(4, ' ').nth(3).unwrap_or("it left no message"))
+}

@@ -1,0 +1,135 @@
+//! The releases on this machine: checks one before each use, and makes it the active release.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use model::paths;
+use model::release::compatibility::{IncompatibleReleaseError, find_boot_errors};
+use model::release::manifest::Digest;
+use model::release::{ReleaseKeys, ReleaseReadError, VerifiedRelease};
+use model::slots::{
+    ActiveRelease, CheckedBy, ReleaseLocation, Slot, SlotEvent, Slots, StagedFileState, UnusableReleaseError,
+};
+use tracing::warn;
+
+use crate::host::error::{Context, HostError};
+use crate::host::files;
+use crate::host::machine::releases;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::slot_table;
+use crate::host::upgrade::staging::IncomingRelease;
+
+/// The releases on this machine, and what its OS image accepts.
+pub struct ReleaseStore {
+    root: SystemRoot,
+    pub keys: ReleaseKeys,
+    pub os_level: u32,
+}
+
+/// A release that may run on this machine. dm-verity checks its blocks against the manifest that was read here, so
+/// replacing the file afterwards gains nothing.
+#[derive(Debug)]
+pub struct StoredRelease {
+    pub location: ReleaseLocation,
+    pub file: PathBuf,
+    pub verified: VerifiedRelease,
+}
+
+/// Returns the path of a release's file on `/var`.
+pub fn locate_release_file(root: &SystemRoot, digest: Digest) -> PathBuf {
+    root.path(paths::RELEASES).join(format!("{digest}.release"))
+}
+
+impl ReleaseStore {
+    pub fn open(root: &SystemRoot) -> Result<Self, HostError> {
+        Ok(ReleaseStore {
+            root: root.clone(),
+            keys: releases::load_release_keys(root)?,
+            os_level: releases::read_os_level(root)?,
+        })
+    }
+
+    /// Checks the signature, the digest, the OS level, the lowest allowed release and revocations. No revocation applies
+    /// to the factory release: the OS image vouches for it, and a machine must always have something to run.
+    pub fn check_release(
+        &self,
+        slots: &Slots,
+        location: ReleaseLocation,
+    ) -> Result<StoredRelease, UnusableReleaseError> {
+        let digest = match location {
+            ReleaseLocation::Slot(slot) => Some(slots.slots[&slot].digest),
+            ReleaseLocation::Factory => None,
+        };
+        let file =
+            digest.map_or_else(|| self.root.path(paths::FACTORY_RELEASE), |it| locate_release_file(&self.root, it));
+        let verified = releases::open_release(&file, &self.keys).map_err(|error| name_file(&file, error))?;
+        if digest.is_some_and(|digest| digest != verified.digest) {
+            return Err(UnusableReleaseError::Replaced(verified.manifest.version));
+        }
+        let is_revoked = digest.is_some() && slots.revoked_keys.contains(&verified.key);
+        let revocation = is_revoked.then_some(IncompatibleReleaseError::RevokedKey(verified.key));
+        match find_boot_errors(&verified.manifest, self.os_level, slots.lowest_allowed).pop().or(revocation) {
+            Some(error) => Err(UnusableReleaseError::NotAllowed(error)),
+            None => Ok(StoredRelease { location, file, verified }),
+        }
+    }
+
+    /// Reads the whole file of a slot, and discards the copy if it is proven damaged.
+    pub fn verify_copy(&self, (slot, digest): (Slot, Digest)) -> StagedFileState {
+        let path = locate_release_file(&self.root, digest);
+        let verify = || IncomingRelease::open(&mut File::open(&path)?, &self.keys)?.verify_blocks();
+        let state = match verify() {
+            Ok(release) if release.digest == digest => StagedFileState::Intact,
+            Ok(other) => UnusableReleaseError::Replaced(other.manifest.version).into(),
+            Err(error) => name_file(&path, error).into(),
+        };
+        if let StagedFileState::Damaged(damage) = &state {
+            warn!("the release in slot {slot} is discarded: {damage}");
+            if let Err(error) = slot_table::record_event(&self.root, (slot, digest), SlotEvent::Discard, damage) {
+                warn!("{error}");
+            }
+        }
+        state
+    }
+}
+
+fn name_file(path: &Path, error: ReleaseReadError) -> UnusableReleaseError {
+    UnusableReleaseError::Read { path: path.display().to_string(), error }
+}
+
+impl StoredRelease {
+    /// Builds the record of this release as the active one.
+    pub fn to_active_release(&self, reason: &str, boot_count: u64) -> ActiveRelease {
+        let manifest = &self.verified.manifest;
+        ActiveRelease {
+            location: self.location,
+            reason: reason.to_owned(),
+            digest: self.verified.digest,
+            version: manifest.version.to_string(),
+            kubernetes: manifest.kubernetes.clone(),
+            erofs_sha256: manifest.erofs.sha256.to_string(),
+            root_hash: manifest.verity.root_hash.to_string(),
+            signed_by: self.verified.key.to_string(),
+            checked_by: if self.location == ReleaseLocation::Factory { CheckedBy::Image } else { CheckedBy::Verity },
+            boot_count,
+            skipped: Vec::new(),
+        }
+    }
+}
+
+/// Makes a mounted release the active one. The path of each program exists at every moment.
+pub fn activate_release(root: &SystemRoot, mount_point: &Path, active: &ActiveRelease) -> Result<(), HostError> {
+    let link = root.path(paths::RELEASE_MOUNT);
+    let temporary = paths::derive_temp_path(&link)?;
+    let _ = std::fs::remove_file(&temporary);
+    std::os::unix::fs::symlink(mount_point, &temporary)
+        .and_then(|()| std::fs::rename(&temporary, &link))
+        .context(format!("can't link {}", paths::RELEASE_MOUNT))?;
+    write_active_release(root, active)
+}
+
+/// Replaces the record of the active release.
+pub fn write_active_release(root: &SystemRoot, active: &ActiveRelease) -> Result<(), HostError> {
+    files::write_volatile(&root.path(paths::ACTIVE_RELEASE), &serde_json::to_vec_pretty(active)?, 0o644)
+        .context(format!("can't write {}", paths::ACTIVE_RELEASE))
+}

@@ -1,0 +1,186 @@
+//! Stages a release: copies it to `/var` and requests its trial. The signature is verified first, and each block before
+//! it is written, so no byte of an image reaches the disk that a trusted key has not signed.
+
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use model::paths;
+use model::release::verity::BlockVerifier;
+use model::release::{ReleaseKeys, ReleaseReadError, ReleaseTail, VerifiedRelease};
+use model::slots::{Slot, SlotEvent, Slots};
+use model::upgrade::UpgradeOptions;
+use nix::fcntl::Flock;
+
+use crate::host::error::{Context, HostError};
+use crate::host::files::flush::flush_file;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::release_store::locate_release_file;
+use crate::host::upgrade::slot_table;
+use crate::host::{clock, files};
+
+/// How many bytes are read, verified and written at once.
+const CHUNK_LENGTH: usize = if cfg!(test) { 4096 } else { 1 << 20 };
+/// The one file of a transfer that has not ended. The next transfer keeps the chunks that verify.
+const PARTIAL_FILE: &str = "incoming";
+/// Flushing this often keeps etcd's own flushes from waiting for a whole release.
+const FLUSH_INTERVAL: u64 = 16 << 20;
+
+/// A release file that can be read in any order.
+pub trait RangeReader {
+    fn length(&mut self) -> io::Result<u64>;
+    fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+}
+
+impl RangeReader for File {
+    fn length(&mut self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+
+    fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
+    }
+}
+
+/// Opens a regular file, and does not wait for a pipe or a device.
+pub fn open_regular_file(path: &Path) -> io::Result<File> {
+    let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
+    match file.metadata()?.is_file() {
+        true => Ok(file),
+        false => Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file")),
+    }
+}
+
+/// Reads the end of a release file, unverified.
+pub fn read_tail(reader: &mut dyn RangeReader) -> Result<ReleaseTail, ReleaseReadError> {
+    let mut tail = ReleaseTail::allocate(reader.length()?)?;
+    if !tail.bytes.is_empty() {
+        reader.read_range(tail.offset, &mut tail.bytes)?;
+    }
+    Ok(tail)
+}
+
+/// Takes the right to stage a release, or to stop the machine. Only one request has it at a time.
+pub fn lock_maintenance(root: &SystemRoot) -> Result<Flock<File>, HostError> {
+    let folder = root.path(paths::RELEASES);
+    if !files::exists(&folder) {
+        files::create_directory(&folder, 0o700).and_then(|()| files::sync_parent(&folder)).context(paths::RELEASES)?;
+    }
+    files::lock_directory(&folder, Duration::from_secs(2)).map_err(|error| match error.kind() {
+        io::ErrorKind::TimedOut => HostError::unexpected("another request is staging a release or draining this node"),
+        _ => HostError::from(error).context(paths::RELEASES),
+    })
+}
+
+/// A release whose signature and hash tree are verified, and whose image is still to be read.
+pub struct IncomingRelease<'a> {
+    pub release: VerifiedRelease,
+    reader: &'a mut dyn RangeReader,
+    tail: ReleaseTail,
+    verifier: BlockVerifier,
+}
+
+/// Why a release was not copied.
+#[derive(Debug, thiserror::Error)]
+pub enum CopyError {
+    #[error("the transfer ended early: {0}")]
+    Interrupted(io::Error),
+    #[error(transparent)]
+    Refused(#[from] ReleaseReadError),
+    #[error("can't write to {folder}: {0}", folder = paths::RELEASES)]
+    Write(#[from] io::Error),
+}
+
+/// Is told how many of how many bytes are verified. Its error ends the transfer.
+pub type ReportProgress<'a> = &'a mut dyn FnMut(u64, u64) -> io::Result<()>;
+
+impl<'a> IncomingRelease<'a> {
+    pub fn open(reader: &'a mut dyn RangeReader, keys: &ReleaseKeys) -> Result<Self, ReleaseReadError> {
+        let tail = read_tail(reader)?;
+        let release = tail.verify(keys)?;
+        let verifier = BlockVerifier::new(&release.manifest.verity, tail.bytes_after_image(&release))?;
+        Ok(IncomingRelease { release, reader, tail, verifier })
+    }
+
+    /// Reads and verifies the whole image.
+    pub fn verify_blocks(self) -> Result<VerifiedRelease, ReleaseReadError> {
+        let mut buffer = vec![0; CHUNK_LENGTH];
+        for (offset, length) in self.list_chunks() {
+            self.reader.read_range(offset, &mut buffer[..length])?;
+            self.verifier.verify_blocks(offset, &buffer[..length])?;
+        }
+        Ok(self.release)
+    }
+
+    /// Copies the release to `/var`. Only an interrupted transfer leaves a partial file. Needs [`lock_maintenance`].
+    pub fn copy_to_disk(&mut self, root: &SystemRoot, report: ReportProgress<'_>) -> Result<(), CopyError> {
+        let partial = root.path(paths::RELEASES).join(PARTIAL_FILE);
+        let target = locate_release_file(root, self.release.digest);
+        let result = self.fill_file(&partial, report).and_then(|()| {
+            std::fs::rename(&partial, &target)?;
+            Ok(files::sync_parent(&target)?)
+        });
+        if matches!(result, Err(CopyError::Refused(_) | CopyError::Write(_))) {
+            let _ = files::remove_file(&partial);
+        }
+        result
+    }
+
+    fn fill_file(&mut self, path: &Path, report: ReportProgress<'_>) -> Result<(), CopyError> {
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
+        let mut file = options.open(path)?;
+        let (mut buffer, total) = (vec![0; CHUNK_LENGTH], self.release.manifest.verity.hash_offset);
+        let mut is_resuming = true;
+        for (offset, length) in self.list_chunks() {
+            let chunk = &mut buffer[..length];
+            is_resuming = is_resuming
+                && file.read_exact_at(chunk, offset).is_ok()
+                && self.verifier.verify_blocks(offset, chunk).is_ok();
+            if !is_resuming {
+                self.reader.read_range(offset, chunk).map_err(CopyError::Interrupted)?;
+                self.verifier.verify_blocks(offset, chunk)?;
+                file.seek(SeekFrom::Start(offset))?;
+                files::write_contents(&mut file, chunk)?;
+            }
+            let done = offset + length as u64;
+            if done.is_multiple_of(FLUSH_INTERVAL) {
+                flush_file(&file)?;
+            }
+            report(done, total).map_err(CopyError::Interrupted)?;
+        }
+        file.set_len(total)?;
+        file.seek(SeekFrom::End(0))?;
+        files::write_contents(&mut file, self.tail.bytes_after_image(&self.release))?;
+        Ok(flush_file(&file)?)
+    }
+
+    fn list_chunks(&self) -> impl Iterator<Item = (u64, usize)> + use<> {
+        let total = self.release.manifest.verity.hash_offset;
+        (0..total).step_by(CHUNK_LENGTH).map(move |offset| (offset, CHUNK_LENGTH.min((total - offset) as usize)))
+    }
+}
+
+/// Enters a copied release into the slot table, and deletes the files that no slot names afterwards.
+pub fn request_trial(
+    root: &SystemRoot,
+    slot: Slot,
+    release: &VerifiedRelease,
+    options: UpgradeOptions,
+    reason: &str,
+) -> Result<Slots, HostError> {
+    let result = slot_table::update_slots(root, |slots| {
+        slots.stage_release(slot, release.digest, release.manifest.version, options)?;
+        slots.apply_event((slot, release.digest), SlotEvent::Request, reason, clock::unix_seconds())
+    });
+    let slots = slot_table::read_slots(root)?;
+    for file in files::list_directory(&root.path(paths::RELEASES)).unwrap_or_default() {
+        if !slots.slots.values().any(|content| locate_release_file(root, content.digest) == file) {
+            // The next upgrade tries again.
+            let _ = files::remove_file(&file);
+        }
+    }
+    result
+}

@@ -1,0 +1,155 @@
+//! Stages releases from files and from web servers that misbehave.
+
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use model::paths;
+use model::release::sample;
+use model::settings::Settings;
+use model::slots::{Slot, SlotEvent};
+
+use crate::host::files::{self, disk_space};
+use crate::host::upgrade::download::ReleaseDownload;
+use crate::host::upgrade::sample::{TestMachine, build_release};
+use crate::host::upgrade::staging::RangeReader;
+
+fn count_files(machine: &TestMachine) -> usize {
+    files::list_directory(&machine.root.path(paths::RELEASES)).unwrap().len()
+}
+
+#[test]
+fn each_forgery_is_refused_with_its_own_text() {
+    let flip = |offset: usize| {
+        let mut file = build_release(2);
+        file[offset] ^= 1;
+        file
+    };
+    let manifest = sample::manifest().to_bytes().unwrap();
+    let stranger = minisign::KeyPair::generate_unencrypted_keypair().unwrap();
+    let signature = minisign::sign(None, &stranger.sk, manifest.as_slice(), None, None).unwrap().into_string();
+    let machine = TestMachine::create();
+    for (mut file, expected) in [
+        (flip(4100), "the block at byte 4096"),
+        (flip(8200), "hash tree"),
+        (flip(12_300), "does not match its manifest"),
+        ([build_release(2), vec![0]].concat(), "does not end with a release trailer"),
+        (Vec::new(), "does not end with a release trailer"),
+        (sample::build_file(&manifest, &signature), "does not trust"),
+    ] {
+        let error = machine.stage(Slot::A, &mut file).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!((count_files(&machine), machine.read_table().slots.len()), (0, 0));
+    }
+}
+
+#[test]
+fn condemned_release_is_recognized_in_another_file() {
+    let machine = TestMachine::create().with_release(Slot::A, 3, &[SlotEvent::Start, SlotEvent::RollBack]);
+    let manifest = sample::manifest().to_bytes().unwrap();
+    let mut file = sample::build_file(&manifest, &sample::sign(0, &manifest).replacen("test", "fresh", 1));
+    assert!(machine.stage(Slot::A, &mut file).unwrap_err().to_string().contains("condemned"));
+}
+
+#[test]
+fn full_disk_leaves_nothing_behind() {
+    let machine = TestMachine::create().with_release(Slot::A, 2, &[SlotEvent::Start, SlotEvent::Commit]);
+    let (before, mut release) = (machine.read_table(), build_release(3));
+    for free in [0, 5000, release.len() - 1, release.len() + 100] {
+        let error = disk_space::with_free_bytes(free, || machine.stage(Slot::B, &mut release)).unwrap_err();
+        assert!(error.to_string().contains("No space left"), "{error}");
+        assert_eq!((count_files(&machine), &machine.read_table()), (1, &before));
+    }
+}
+
+/// A source that fails after this many ranges.
+struct BreakingSource(Vec<u8>, usize);
+
+impl RangeReader for BreakingSource {
+    fn length(&mut self) -> io::Result<u64> {
+        self.0.length()
+    }
+
+    fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.1 = self.1.checked_sub(1).ok_or(io::ErrorKind::ConnectionReset)?;
+        self.0.read_range(offset, buffer)
+    }
+}
+
+#[test]
+fn repeated_transfer_fetches_only_what_is_missing() {
+    let (machine, release) = (TestMachine::create(), build_release(2));
+    // Each attempt gets the tail and one of the two chunks.
+    machine.stage(Slot::A, &mut BreakingSource(release.clone(), 2)).unwrap_err();
+    machine.stage(Slot::A, &mut BreakingSource(release.clone(), 2)).unwrap();
+    assert_eq!(std::fs::read(machine.root.path(machine.release_file(Slot::A))).unwrap(), release);
+}
+
+/// Answers a request for a file from an offset on.
+type Respond = fn(&mut TcpStream, &[u8], usize) -> io::Result<()>;
+
+fn start_server(respond: Respond) -> String {
+    let (listener, file) = (TcpListener::bind("127.0.0.1:0").unwrap(), build_release(2));
+    let url = format!("http://ann:secret@{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let head: Vec<_> =
+                BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+            let offset =
+                head.iter().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
+            let _ = respond(&mut stream, &file, offset.unwrap_or_default());
+        }
+    });
+    url
+}
+
+fn send_response(stream: &mut TcpStream, status: u16, length: usize, body: &[u8]) -> io::Result<()> {
+    write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n")?;
+    stream.write_all(body)
+}
+
+const IGNORES_RANGES: Respond = |stream, file, _| send_response(stream, 200, file.len(), file);
+
+fn open_download(machine: &TestMachine, url: &str, settings: &Settings, seconds: u64) -> ReleaseDownload {
+    ReleaseDownload::new(&machine.root, settings, url, Duration::from_secs(seconds)).unwrap()
+}
+
+#[test]
+fn download_resumes_after_each_cut() {
+    let url = start_server(|stream, file, offset| {
+        send_response(stream, 206, file.len() - offset, &file[offset..file.len().min(offset + 5000)])
+    });
+    let machine = TestMachine::create();
+    machine.stage(Slot::A, &mut open_download(&machine, &url, &Settings::default(), 60)).unwrap();
+}
+
+#[test]
+fn download_uses_the_proxy_and_needs_no_ranges() {
+    let (machine, mut settings) = (TestMachine::create(), Settings::default());
+    settings.egress.http_proxy = Some(start_server(IGNORES_RANGES));
+    let (mut download, mut part) = (open_download(&machine, "http://releases.invalid/x", &settings, 60), [0; 100]);
+    download.read_range(4321, &mut part).unwrap();
+    assert_eq!(part, build_release(2)[4321..4421]);
+    machine.stage(Slot::A, &mut download).unwrap();
+}
+
+#[test]
+fn hostile_server_is_bounded_in_bytes_and_time() {
+    let drips: Respond = |stream, file, _| {
+        send_response(stream, 206, file.len(), &[])?;
+        file.chunks(1)
+            .try_for_each(|byte| stream.write_all(byte).map(|()| std::thread::sleep(Duration::from_millis(20))))
+    };
+    let servers: [(Respond, u64, &str); 4] = [
+        (|stream, file, _| send_response(stream, 200, 1 << 40, file), 60, "A release has at most"),
+        (|stream, _, _| stream.write_all(b"HTTP/1.1 200 X\r\n\r\nendless"), 60, "no Content-Length"),
+        (|stream, _, _| send_response(stream, 404, 0, &[]), 60, "found 404"),
+        (drips, 8, "too slow"),
+    ];
+    for (respond, seconds, expected) in servers {
+        let machine = TestMachine::create();
+        let mut download = open_download(&machine, &start_server(respond), &Settings::default(), seconds);
+        let error = machine.stage(Slot::A, &mut download).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+    }
+}

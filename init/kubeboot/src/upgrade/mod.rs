@@ -1,0 +1,191 @@
+//! `kubeboot supervise`: leads this machine's upgrades, from a staged release to a commit or a rollback.
+//!
+//! The supervisor runs from the OS image, so it survives every swap and no broken release can stop it. It takes its
+//! orders from the slot table, which `host/admin/upgrade.rs` changes for admins.
+
+pub mod probe;
+pub mod render;
+mod swap;
+mod trial;
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use model::console_text::{self, LastMessage};
+use model::exit::Exit;
+use model::paths;
+use model::release::manifest::Digest;
+use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, Slots};
+use model::timeline::{EventKind, StepOutcome};
+use model::upgrade::status::{UpgradeProgress, suggest_fix};
+use model::upgrade::{SupervisorTask, choose_task};
+use tracing::{error, info, warn};
+
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::maintenance;
+use crate::host::machine::console::Console;
+use crate::host::machine::event_log::EventWriter;
+use crate::host::machine::release_mount;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::release_store::ReleaseStore;
+use crate::host::upgrade::supervisor_channel::{self, WakeSocket};
+use crate::host::upgrade::{probe_pod, processes, slot_table};
+use crate::host::{clock, node};
+
+/// The pause while there is nothing to do. A request ends it.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after a task that could not be done.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the active release is read completely. dm-verity notices only the blocks that programs read.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+
+#[derive(Debug, clap::Args)]
+pub struct Args {}
+
+pub fn run(_: &Args) -> Exit {
+    let Err(error) = Supervisor::new(SystemRoot::host()).and_then(Supervisor::run);
+    error!("{error}");
+    Exit::Failure
+}
+
+struct Supervisor {
+    root: SystemRoot,
+    store: ReleaseStore,
+    progress: UpgradeProgress,
+    last_scrub: Duration,
+    /// Whether the last scrub knew of dm-verity's error, which stays set.
+    has_seen_verity_error: bool,
+    /// The probe pod from before a live swap. It stands for the users' containers, which the swap must not restart.
+    canary: Option<probe_pod::ProbePod>,
+    /// The release whose trial has just ended while the cluster was out of reach.
+    cut_off_release: Option<Digest>,
+}
+
+impl Supervisor {
+    fn new(root: SystemRoot) -> Result<Self, HostError> {
+        let (store, progress) = (ReleaseStore::open(&root)?, supervisor_channel::read_progress(&root));
+        Ok(Supervisor {
+            root,
+            store,
+            progress,
+            last_scrub: clock::monotonic(),
+            has_seen_verity_error: false,
+            canary: None,
+            cut_off_release: None,
+        })
+    }
+
+    fn run(mut self) -> Result<Infallible, HostError> {
+        let socket = WakeSocket::bind(&self.root).context(paths::UPGRADE_SOCKET)?;
+        probe_pod::remove_leftovers(&self.root);
+        let mut last_error = LastMessage::default();
+        loop {
+            if maintenance::is_shutting_down(&self.root) {
+                socket.wait(IDLE_INTERVAL);
+                continue;
+            }
+            match self.run_next_task() {
+                Ok(true) => last_error = LastMessage::default(),
+                Ok(false) if maintenance::uncordon_if_marked(&self.root).is_ok() => socket.wait(IDLE_INTERVAL),
+                Ok(false) => socket.wait(RETRY_INTERVAL),
+                Err(error) => {
+                    let _ = maintenance::uncordon_if_marked(&self.root);
+                    self.announce(&error);
+                    if last_error.update(&error.to_string()) {
+                        warn!("{error}");
+                    }
+                    socket.wait(RETRY_INTERVAL);
+                }
+            }
+        }
+    }
+
+    /// Returns false if there was nothing to do.
+    fn run_next_task(&mut self) -> Result<bool, HostError> {
+        self.scrub_active_release()?;
+        let (slots, active) = (slot_table::read_slots(&self.root)?, node::read_active_release(&self.root)?);
+        match choose_task(&slots, active.location) {
+            // A swap was cut short, by an error or by the end of the previous supervisor.
+            _ if self.progress.is_swapping => self.return_to_committed(&slots, false)?,
+            Some(SupervisorTask::Return(slot)) => {
+                self.return_to_committed(&slots, slots.slots.get(&slot).is_some_and(|left| left.options.reboot))?;
+            }
+            Some(SupervisorTask::BeginTrial(slot)) => self.begin_trial(&slots, slot)?,
+            Some(SupervisorTask::JudgeTrial(slot)) => self.judge_trial(&slots, slot, Vec::new())?,
+            Some(SupervisorTask::JudgeSuspect(slot)) => self.judge_suspect(&slots, slot)?,
+            Some(SupervisorTask::RecordInterruption(slot)) => {
+                let skipped = active.skipped.iter().find(|skipped| skipped.location == ReleaseLocation::Slot(slot));
+                let cause = skipped.map_or("a power cut, a restart or a full disk", |skipped| &skipped.reason);
+                let reason = format!("the trial was interrupted: {cause}");
+                self.record_event((slot, slots.slots[&slot].digest), SlotEvent::Interrupt, &reason)?;
+            }
+            None => {
+                self.release_old_mounts();
+                return self.judge_first_boot(&slots, &active);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Discards the active release if its file is damaged. The next task then returns to another one.
+    fn scrub_active_release(&mut self) -> Result<(), HostError> {
+        let active = node::read_active_release(&self.root)?;
+        let ReleaseLocation::Slot(slot) = active.location else { return Ok(()) };
+        let has_error = release_mount::has_verity_error(&self.root);
+        if (has_error && !self.has_seen_verity_error) || clock::monotonic() >= self.last_scrub + SCRUB_INTERVAL {
+            self.last_scrub = clock::monotonic();
+            self.store.verify_copy((slot, active.digest));
+        }
+        self.has_seen_verity_error = has_error;
+        Ok(())
+    }
+
+    /// Unmounts the releases that no process uses, and publishes what runs from the others.
+    fn release_old_mounts(&mut self) {
+        let mounts = release_mount::list_inactive_mounts(&self.root);
+        let mut old = if mounts.is_empty() { Vec::new() } else { processes::list_release_processes(&self.root) };
+        old.retain(|process| !process.is_from_active_release);
+        for mount in mounts.iter().filter(|mount| !old.iter().any(|process| mount.ends_with(&process.mount))) {
+            release_mount::unmount_release(mount);
+        }
+        // A rollback without the cluster leaves this for later.
+        if old.iter().any(|process| process.program == "coredns") && swap::is_api_ready(&self.root) {
+            swap::restart_old_coredns(&self.root);
+        }
+        self.progress.activity = None;
+        self.progress.old_programs.clear();
+        for process in old {
+            *self.progress.old_programs.entry(process.program).or_default() += 1;
+        }
+        supervisor_channel::write_progress(&self.root, &self.progress);
+    }
+
+    /// Publishes what the supervisor is doing, for `status` and `--wait`.
+    fn announce(&mut self, activity: impl ToString) {
+        let activity = activity.to_string();
+        if self.progress.activity.as_ref() != Some(&activity) {
+            info!("{activity}");
+        }
+        self.progress.activity = Some(activity);
+        supervisor_channel::write_progress(&self.root, &self.progress);
+    }
+
+    fn record_event(&self, release: (Slot, Digest), event: SlotEvent, reason: &str) -> Result<Slots, HostError> {
+        slot_table::record_event(&self.root, release, event, reason).inspect(|slots| self.report_last_change(slots))
+    }
+
+    /// Shows the latest entry of the history on the console and the report channel.
+    fn report_last_change(&self, slots: &Slots) {
+        let Some(entry) = slots.history.last() else { return };
+        let fix = suggest_fix(entry.state).map(|fix| format!(". Fix: {fix}")).unwrap_or_default();
+        let is_progress = matches!(entry.state, SlotState::NextBoot | SlotState::Trial | SlotState::Committed);
+        let outcome = if is_progress { StepOutcome::Done } else { StepOutcome::Failed };
+        self.report_step(format!("{entry}{fix}"), outcome, Duration::ZERO);
+    }
+
+    fn report_step(&self, step: String, outcome: StepOutcome, took: Duration) {
+        let step = console_text::replace_control_characters(&step);
+        Console::open(&self.root).print(|colors| console_text::format_step(outcome, &step, took, colors));
+        EventWriter::open(&self.root).emit(EventKind::Step { step, outcome, seconds: took.as_secs_f64() });
+    }
+}

@@ -1,0 +1,51 @@
+//! `kubeboot render`: during a live swap, the new release renders the configuration of its own programs.
+
+use model::exit::Exit;
+use model::kubernetes::{self, RenderContext};
+use model::paths;
+use tracing::{error, warn};
+
+use crate::host::error::{Context, HostError};
+use crate::host::files;
+use crate::host::node::{ThisNode, node_files, renewal};
+use crate::host::root::SystemRoot;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Render the static pods instead of the services' files
+    #[arg(long)]
+    static_pods: bool,
+}
+
+pub fn run(args: &Args) -> Exit {
+    let root = SystemRoot::host();
+    let render = if args.static_pods { render_static_pods } else { render_service_files };
+    match ThisNode::load(&root).and_then(|this_node| render(&root, &this_node)) {
+        Ok(()) => Exit::Success,
+        Err(error) => {
+            error!("{error}");
+            Exit::Failure
+        }
+    }
+}
+
+fn render_service_files(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    let mtu = files::read_optional(&root.path(paths::UPLINK_MTU))?.unwrap_or_default();
+    let mtu = String::from_utf8_lossy(&mtu).parse().map_err(HostError::unexpected).context(paths::UPLINK_MTU)?;
+    let context = RenderContext { mtu, ..renewal::build_render_context(root, this_node) };
+    let mut rendered = kubernetes::render_boot_files(&context);
+    rendered.retain(|file| !file.path.starts_with(paths::MANIFESTS));
+    node_files::write_rendered_files(root, &context, &rendered).map(drop)
+}
+
+/// Leaves the manifests as a boot does: the agent adds the others once the API server answers.
+fn render_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    // This release may need a certificate that the previous one did not. A full disk must not stop a rollback.
+    if let Err(error) = renewal::renew_node_files(root, this_node) {
+        warn!("{error}");
+    }
+    for manifest in kubernetes::render_agent_files(&renewal::build_render_context(root, this_node)) {
+        files::remove_file(&root.path(&manifest.path)).context(&manifest.path)?;
+    }
+    renewal::write_boot_manifests(root, this_node).map(drop)
+}

@@ -1,0 +1,221 @@
+//! The live swap of a node's programs, and the return to the committed release.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use model::health;
+use model::kubernetes::static_pods::POD_NAMES;
+use model::paths;
+use model::slots::{self, ReleaseLocation, Slots, StagedFileState};
+use model::timeline::StepOutcome;
+use model::upgrade::checks::check_program;
+use model::upgrade::surroundings::Disturbance;
+use model::upgrade::swap::{API_CLIENT_UNITS, SwapStep, plan_swap};
+use model::upgrade::trial::{Crash, MAX_CRASHES};
+use tracing::warn;
+
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver};
+use crate::host::kubernetes::{maintenance, probe};
+use crate::host::machine::release_mount;
+use crate::host::node::{self, ThisNode};
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::observer::{TrialObserver, read_last_message};
+use crate::host::upgrade::processes::{list_release_processes, stop_processes};
+use crate::host::upgrade::release_store::{self, StoredRelease};
+use crate::host::{clock, files, process, systemd, wait};
+use crate::upgrade::Supervisor;
+
+/// The limit of one attempt at a step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a program of a pod may take to end. CoreDNS keeps answering for 5 s.
+const STOP_GRACE: Duration = Duration::from_secs(8);
+/// How long a rollback waits for the node to be healthy before it counts as done.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+const KUBELET_HEALTH_PORT: u16 = 10248;
+
+impl Supervisor {
+    /// Returns to the first committed release that can be used. This needs neither the cluster nor a write to `/var`.
+    pub(super) fn return_to_committed(&mut self, slots: &Slots, by_reboot: bool) -> Result<(), HostError> {
+        let mut errors = Vec::new();
+        for (location, reason) in slots::list_committed_releases(slots) {
+            if let ReleaseLocation::Slot(slot) = location
+                && self.store.verify_copy((slot, slots.slots[&slot].digest)) != StagedFileState::Intact
+            {
+                continue;
+            }
+            let checked = self.store.check_release(slots, location);
+            match checked.and_then(|release| Ok((release_mount::mount_release(&self.root, &release)?, release))) {
+                // A node that this boot has not configured has no services to swap.
+                Ok(_) if by_reboot || !files::exists(&self.root.path(paths::EFFECTIVE_SETTINGS)) => {
+                    return self.reboot_machine();
+                }
+                Ok((mount_point, release)) => {
+                    self.switch_link(&release, &mount_point, reason)?;
+                    self.restart_services()?;
+                    // A suspect's verdict needs a closer look, which is the next task.
+                    if slots.find_upgrade().is_none() && !self.progress.is_swapping {
+                        self.progress.recovery_problem = self.await_recovery().err().map(|error| error.to_string());
+                    }
+                    return Ok(());
+                }
+                Err(error) => errors.push(HostError::unexpected(error).context(location)),
+            }
+        }
+        Err(HostError::Several(errors)).context("no committed release can be returned to")
+    }
+
+    /// Runs the steps of a swap, and reboots if they keep failing: no mixture of two releases may stay. A step that a
+    /// full or slow disk explains is repeated instead, because a boot would fare no better.
+    fn restart_services(&mut self) -> Result<(), HostError> {
+        let observer = TrialObserver::new(&self.root)?;
+        let (mut steps, mut failures) = (plan_swap(observer.this_node.is_control_plane()), 0);
+        let mut backoff = wait::Backoff::new(Duration::from_secs(1), STEP_TIMEOUT / 2);
+        while let Err(Crash { program, message, .. }) = self.run_swap_steps(&mut steps) {
+            warn!("{program} failed: {message}");
+            match observer.find_disturbance() {
+                Some(disk @ (Disturbance::DiskFull(_) | Disturbance::DiskSlow)) => {
+                    self.announce(format!("the return waits: {disk}"))
+                }
+                _ if failures == MAX_CRASHES => return self.reboot_machine(),
+                _ => failures += 1,
+            }
+            backoff.pause();
+        }
+        Ok(())
+    }
+
+    /// Keeps `kubeboot rollback --wait` waiting until the node works, if its surroundings allow that.
+    fn await_recovery(&mut self) -> Result<(), HostError> {
+        self.announce("waiting for the health checks to pass");
+        let observer = TrialObserver::new(&self.root)?;
+        let mut health = HealthObserver::new(&self.root, &observer.this_node)?;
+        let recovered = wait::wait_until("the node to be healthy", RECOVERY_TIMEOUT, Duration::from_secs(1), || {
+            if observer.find_disturbance().is_some() {
+                return Ok(());
+            }
+            health.observe_pending();
+            let results = health::evaluate_checks(health.expected(), health.observed());
+            let failure = results.into_iter().find(|result| !result.pass && result.check != "system-pods");
+            failure.map_or(Ok(()), |failure| Err(failure.observed))
+        });
+        Ok(recovered?)
+    }
+
+    pub(super) fn reboot_machine(&mut self) -> Result<(), HostError> {
+        self.announce("rebooting");
+        maintenance::stop_machine(&self.root, "reboot")
+    }
+
+    /// Begins a live swap: programs that start from now on come from this release.
+    pub(super) fn switch_link(
+        &mut self,
+        release: &StoredRelease,
+        mount_point: &Path,
+        reason: &str,
+    ) -> Result<(), HostError> {
+        let active = release.to_active_release(reason, node::read_active_release(&self.root)?.boot_count);
+        self.progress.is_swapping = true;
+        self.progress.recovery_problem = None;
+        self.has_seen_verity_error = false;
+        self.announce(format!("swapping to {} from {}", active.version, active.location));
+        release_store::activate_release(&self.root, mount_point, &active)
+    }
+
+    /// Runs and removes steps until one fails.
+    pub(super) fn run_swap_steps(&mut self, steps: &mut Vec<SwapStep>) -> Result<(), Crash> {
+        while let Some(&step) = steps.first() {
+            let start = clock::monotonic();
+            self.announce(step);
+            run_step(&self.root, step).map_err(|error| describe_failure(step, &error))?;
+            self.report_step(step.to_string(), StepOutcome::Done, clock::monotonic() - start);
+            steps.remove(0);
+        }
+        self.progress.is_swapping = false;
+        Ok(())
+    }
+}
+
+fn run_step(root: &SystemRoot, step: SwapStep) -> Result<(), HostError> {
+    match step {
+        SwapStep::Render => render_with_release(&["render"]),
+        SwapStep::Restart(units) => Ok(systemd::restart_units(units, Some(STEP_TIMEOUT))?),
+        SwapStep::AwaitKubelet => await_kubelet(),
+        SwapStep::ReplaceStaticPods => replace_static_pods(root),
+        SwapStep::RestartApiClients => {
+            // The health check of flanneld must not find the file of its predecessor.
+            files::remove_file(&root.path(FLANNEL_SUBNET_FILE))?;
+            Ok(systemd::restart_units(&API_CLIENT_UNITS, None)?)
+        }
+    }
+}
+
+/// Names the program that made a step fail. systemctl's own message only points to the journal.
+fn describe_failure(step: SwapStep, error: &HostError) -> Crash {
+    let is_down = |unit: &&str| {
+        let state = systemd::read_unit_properties(Some(unit), &["ActiveState"]).unwrap_or_default();
+        state.values().any(|state| state == "activating" || state == "failed")
+    };
+    let unit = match step {
+        SwapStep::Restart(units) => units.iter().copied().find(is_down),
+        SwapStep::AwaitKubelet => Some("kubelet"),
+        _ => None,
+    };
+    let message = unit.map(read_last_message).filter(|message| !message.is_empty());
+    Crash {
+        program: unit.unwrap_or("kubeboot").to_owned(),
+        count: 1,
+        message: message.unwrap_or_else(|| format!("{step}: {error}")),
+    }
+}
+
+fn render_with_release(arguments: &[&str]) -> Result<(), HostError> {
+    Ok(process::run_program(&format!("{}/bin/kubeboot", paths::RELEASE_MOUNT), arguments, STEP_TIMEOUT).map(drop)?)
+}
+
+fn await_kubelet() -> Result<(), HostError> {
+    let address = SocketAddr::from(([127, 0, 0, 1], KUBELET_HEALTH_PORT));
+    let count_restarts = || systemd::read_unit_properties(Some("kubelet"), &["NRestarts"]).ok();
+    let restarts = count_restarts();
+    wait::wait_until("the kubelet to answer", STEP_TIMEOUT, Duration::from_millis(500), || match probe::send_http_get(
+        address, "/healthz",
+    ) {
+        Ok((200, _)) => Ok(Ok(())),
+        _ if count_restarts() != restarts => Ok(Err(HostError::unexpected("the kubelet has ended"))),
+        Ok((_, body)) => Err(body),
+        Err(error) => Err(error.to_string()),
+    })?
+}
+
+/// Stops the control plane, and lets the kubelet start it as at a boot. The kubelet would not do the first part: until
+/// it has reached an API server it stops no pod, so a broken one would keep its port for ever.
+fn replace_static_pods(root: &SystemRoot) -> Result<(), HostError> {
+    let processes = list_release_processes(root);
+    // After a swap that failed early, the control plane has never left this release.
+    if POD_NAMES.iter().all(|name| check_program(name, &processes).pass) {
+        return Ok(());
+    }
+    let replaced = systemd::stop_units(&["kubelet"], STEP_TIMEOUT).map_err(HostError::from).and_then(|()| {
+        render_with_release(&["render", "--static-pods"])?;
+        // etcd stops last, and hands its leadership to another member when it does.
+        let (etcd, clients) = POD_NAMES.split_at(1);
+        let stop =
+            |names: &[&str]| stop_processes(root, STOP_GRACE, |process| names.contains(&process.program.as_str()));
+        Ok(stop(clients).and_then(|()| stop(etcd))?)
+    });
+    systemd::restart_unit("kubelet", STEP_TIMEOUT)?;
+    replaced
+}
+
+pub(super) fn is_api_ready(root: &SystemRoot) -> bool {
+    matches!(ThisNode::load(root).and_then(|node| Ok(node.api_client(root)?.get_text("/readyz")?)), Ok((200, _)))
+}
+
+/// The kubelet restarts the container in its pod, from the active release. A deleted pod could move to another node,
+/// and leave this release's CoreDNS untested.
+pub(super) fn restart_old_coredns(root: &SystemRoot) {
+    if let Err(error) = stop_processes(root, STOP_GRACE, |it| it.program == "coredns" && !it.is_from_active_release) {
+        warn!("CoreDNS was not restarted: {error}");
+    }
+}

@@ -1,0 +1,328 @@
+//! A trial: notes what is healthy, swaps or reboots, watches the health checks, and records the verdict.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use model::etcd::snapshots::SnapshotKind;
+use model::health::{self};
+use model::slots::{ActiveRelease, ReleaseLocation, Slot, SlotContent, SlotEvent, SlotState, Slots, StagedFileState};
+use model::upgrade::checks::find_failures;
+use model::upgrade::surroundings::Disturbance;
+use model::upgrade::swap::{SwapStep, plan_swap};
+use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome};
+use tracing::warn;
+
+use crate::host::admin::output::AbortError;
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::etcd::{self, snapshots};
+use crate::host::kubernetes::maintenance;
+use crate::host::kubernetes::node_removal::RemovalStepError;
+use crate::host::machine::release_mount;
+use crate::host::node::{self, ThisNode};
+use crate::host::upgrade::observer::{TrialObserver, read_last_message};
+use crate::host::upgrade::{release_store, slot_table, staging};
+use crate::host::{clock, systemd, wait};
+use crate::upgrade::{Supervisor, swap};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a check must fail before a trial to count as broken before.
+const BASELINE_TIMEOUT: Duration = Duration::from_secs(45);
+
+impl Supervisor {
+    /// An error means that the trial has to wait. If waiting can't help, the trial is cancelled.
+    pub(super) fn begin_trial(&mut self, slots: &Slots, slot: Slot) -> Result<(), HostError> {
+        let content = &slots.slots[&slot];
+        let (release, waits) = ((slot, content.digest), format!("the trial of {} waits", content.version));
+        let mut observer = TrialObserver::new(&self.root)?;
+        // Pods may arrive before the trial needs room for its own.
+        observer.needed_room = 10;
+        if self.cut_off_release.take() == Some(content.digest) && observer.find_disturbance().is_none() {
+            let reason = "the cluster was out of reach only while this release ran, so the release may be the cause";
+            return self.record_event(release, SlotEvent::Cancel, reason).map(drop);
+        }
+        let passes = self.observe_baseline(&mut observer, content).context(&waits)?;
+        let lock = staging::lock_maintenance(&self.root).context(&waits)?;
+        if !self.is_unchanged(content) || maintenance::is_shutting_down(&self.root) {
+            return Ok(());
+        }
+        let canary = observer.probe_pod.take().filter(|pod| !content.options.reboot && !pod.has_restarted(&self.root));
+        let started = self.start_trial(slots, slot, &observer.this_node, &passes);
+        drop(lock);
+        match started {
+            Ok(_) if content.options.reboot => Ok(()),
+            Ok(slots) => {
+                self.canary = canary;
+                self.judge_trial(&slots, slot, plan_swap(observer.this_node.is_control_plane()))
+            }
+            Err(error) if !self.is_unchanged(content) => Err(error),
+            Err(error) => self.record_event(release, SlotEvent::Cancel, &error.to_string()).map(drop),
+        }
+    }
+
+    /// Returns for each check whether it passed at least once before the swap. A repeated trial waits until the node
+    /// is as healthy as before the first.
+    fn observe_baseline(
+        &mut self,
+        observer: &mut TrialObserver,
+        content: &SlotContent,
+    ) -> Result<BTreeMap<String, bool>, HostError> {
+        let check_surroundings = |observer: &TrialObserver| match observer.find_disturbance() {
+            None | Some(Disturbance::DiskSlow) => Ok(()),
+            Some(Disturbance::ClusterAway(_)) if is_forced(content) => Ok(()),
+            Some(disturbance) => Err(HostError::unexpected(disturbance)),
+        };
+        check_surroundings(observer)?;
+        self.announce("observing which health checks pass before the swap");
+        let (start, timeout) = (clock::monotonic(), Duration::from_secs(content.options.timeout.into()));
+        // On a machine that has just booted, checks fail without being broken.
+        let is_starting = || ["kubeboot", "kubeboot-health"].into_iter().any(systemd::is_unit_starting);
+        let mut passes = BTreeMap::new();
+        loop {
+            let _ = maintenance::uncordon_if_marked(&self.root);
+            let results = observer.run_checks();
+            results.iter().for_each(|result| *passes.entry(result.check.clone()).or_default() |= result.pass);
+            let failures = content.baseline.as_ref().map(|baseline| find_failures(baseline, &results));
+            let is_healthy = failures.as_ref().map_or_else(|| health::all_pass(&results), Vec::is_empty);
+            if is_healthy || !self.is_unchanged(content) {
+                return Ok(passes);
+            }
+            check_surroundings(observer)?;
+            let waited = clock::monotonic() - start;
+            match failures.as_deref() {
+                Some([first, ..]) => self.announce(format!("the trial waits for {}: {}", first.check, first.observed)),
+                _ if waited >= timeout || (waited >= BASELINE_TIMEOUT && !is_starting()) => return Ok(passes),
+                _ => {}
+            }
+            if waited >= timeout {
+                return Err(HostError::unexpected("the node is less healthy than before the first trial"));
+            }
+            wait::sleep(CHECK_INTERVAL);
+        }
+    }
+
+    /// Takes the snapshot, records the baseline, and then reboots or activates the release.
+    fn start_trial(
+        &mut self,
+        slots: &Slots,
+        slot: Slot,
+        this_node: &ThisNode,
+        passes: &BTreeMap<String, bool>,
+    ) -> Result<Slots, HostError> {
+        let content = &slots.slots[&slot];
+        if passes.get("kubelet") != Some(&true) && !content.options.force {
+            return Err(HostError::unexpected(
+                "the node is not Ready, so a trial would check almost nothing; --force accepts that",
+            ));
+        }
+        let release = self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?;
+        let mount_point = release_mount::mount_release(&self.root, &release).map_err(HostError::unexpected)?;
+        let (event, mut reason) = match content.options.reboot {
+            true => (SlotEvent::Schedule, "the machine reboots".to_owned()),
+            false => (SlotEvent::Start, "the programs are swapped while pods run".to_owned()),
+        };
+        if !content.options.reboot {
+            release_mount::preload_programs(&mount_point);
+        }
+        // A snapshot after the drain would bring the cordon back.
+        if this_node.is_control_plane() {
+            reason += &self.take_snapshot(this_node, content)?;
+        }
+        if let Some(seconds) = content.options.drain_timeout.filter(|_| content.options.reboot) {
+            self.drain_node(this_node, content, Duration::from_secs(seconds.into()))?;
+        }
+        if this_node.is_control_plane() && !is_forced(content) {
+            etcd::check_all_members(&self.root, this_node.node.address)?;
+        }
+        let names = |wanted| passes.iter().filter(move |(_, pass)| **pass == wanted).map(|(check, _)| check.clone());
+        if names(false).next().is_some() {
+            reason += &format!("; broken before, and not counted: {}", names(false).collect::<Vec<_>>().join(", "));
+        }
+        let slots = slot_table::update_slots(&self.root, |slots| {
+            slots.slots.entry(slot).and_modify(|content| content.baseline = Some(names(true).collect()));
+            slots.apply_event((slot, content.digest), event, &reason, clock::unix_seconds())
+        })?;
+        self.report_last_change(&slots);
+        match content.options.reboot {
+            true => self.reboot_machine()?,
+            false => self.switch_link(&release, &mount_point, "on trial")?,
+        }
+        Ok(slots)
+    }
+
+    /// Returns a remark for the history.
+    fn take_snapshot(&mut self, this_node: &ThisNode, content: &SlotContent) -> Result<String, HostError> {
+        self.announce("taking a snapshot of etcd");
+        match snapshots::take_snapshot(&self.root, &this_node.node, SnapshotKind::Upgrade) {
+            Ok(name) => Ok(format!("; etcd's snapshot is {name}")),
+            Err(error) if content.options.force => Ok(format!("; forced without a snapshot of etcd: {error}")),
+            Err(error) => Err(error.context("no snapshot of etcd was taken")),
+        }
+    }
+
+    fn drain_node(&mut self, this_node: &ThisNode, content: &SlotContent, limit: Duration) -> Result<(), HostError> {
+        if !maintenance::has_other_nodes(&self.root, this_node)? {
+            return Ok(());
+        }
+        self.announce("moving the pods to other nodes");
+        let mut keep_alive = || if self.is_unchanged(content) { Ok(()) } else { Err(AbortError::OutputClosed) };
+        maintenance::drain_this_node(&self.root, this_node, limit, &mut keep_alive).map_err(|error| match error {
+            RemovalStepError::Failed(error) => error,
+            RemovalStepError::Aborted(_) => HostError::unexpected("the upgrade was ended"),
+        })
+    }
+
+    /// Runs the steps of a live swap, if any, and judges the release. If the outcome can't be recorded, the machine
+    /// returns to the committed release all the same.
+    pub(super) fn judge_trial(&mut self, slots: &Slots, slot: Slot, steps: Vec<SwapStep>) -> Result<(), HostError> {
+        let content = &slots.slots[&slot];
+        let release = (slot, content.digest);
+        let recorded = self.watch_checks(content, steps).and_then(|outcome| match outcome {
+            None => Ok(()),
+            Some(TrialOutcome::Passed(reason)) => self.commit_release(slots, slot, &reason),
+            Some(TrialOutcome::Unclear(reason)) => self.record_event(release, SlotEvent::Interrupt, &reason).map(drop),
+            Some(TrialOutcome::Failed(reason)) => match self.store.verify_copy(release) {
+                StagedFileState::Intact => self.record_event(release, SlotEvent::Fail, &reason).map(drop),
+                StagedFileState::Unknown(reason) => self.record_event(release, SlotEvent::Interrupt, &reason).map(drop),
+                StagedFileState::Damaged(reason) => Err(HostError::unexpected(reason)),
+            },
+        });
+        self.canary = None;
+        recorded.or_else(|error| {
+            warn!("the trial of {} ends without a verdict: {error}", content.version);
+            self.return_to_committed(slots, content.options.reboot)
+        })
+    }
+
+    fn commit_release(&self, slots: &Slots, slot: Slot, reason: &str) -> Result<(), HostError> {
+        let release =
+            self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?.verified;
+        let active = node::read_active_release(&self.root)?;
+        let slots = slot_table::update_slots(&self.root, |slots| {
+            slots
+                .slots
+                .entry(slot)
+                .and_modify(|it| it.unbooted_since = (!it.options.reboot).then_some(active.boot_count));
+            slots.revoked_keys.extend(&release.manifest.revoked_keys);
+            slots.apply_event((slot, release.digest), SlotEvent::Commit, reason, clock::unix_seconds())
+        })?;
+        self.report_last_change(&slots);
+        // Only `status` shows this text.
+        let _ = release_store::write_active_release(
+            &self.root,
+            &ActiveRelease { reason: "committed last".to_owned(), ..active },
+        );
+        Ok(())
+    }
+
+    /// A live trial can't show that a release boots, and without a boot no agent would accept a rollback. So the first
+    /// boot still counts. Returns whether it has failed.
+    pub(super) fn judge_first_boot(&self, slots: &Slots, active: &ActiveRelease) -> Result<bool, HostError> {
+        let ReleaseLocation::Slot(slot) = active.location else { return Ok(false) };
+        if slots.slots[&slot].unbooted_since.is_none_or(|boot| boot == active.boot_count) {
+            return Ok(false);
+        }
+        let unit = systemd::read_unit_properties(Some("kubeboot"), &["ActiveState", "NRestarts"])?;
+        let restarts: u32 = unit.get("NRestarts").and_then(|count| count.parse().ok()).unwrap_or_default();
+        let is_excused = || {
+            TrialObserver::new(&self.root)
+                .map_or(true, |it| it.find_disturbance().is_some_and(|it| it.can_crash("kubeboot")))
+        };
+        match unit.get("ActiveState").map(String::as_str) {
+            Some("active") => {
+                let confirm = |slots: &mut Slots| {
+                    slots.slots.entry(slot).and_modify(|content| content.unbooted_since = None);
+                    Ok(())
+                };
+                slot_table::update_slots(&self.root, confirm).map(|_| false)
+            }
+            state if (state == Some("failed") || restarts >= MAX_CRASHES) && !is_excused() => {
+                let reason = format!("its first boot fails: {}", read_last_message("kubeboot"));
+                self.record_event((slot, active.digest), SlotEvent::Fail, &reason).map(|_| true)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Condemns a release only if the committed one passes the checks that it failed. Otherwise the cause may be one
+    /// that this machine can't see.
+    pub(super) fn judge_suspect(&mut self, slots: &Slots, slot: Slot) -> Result<(), HostError> {
+        let content = &slots.slots[&slot];
+        let (event, reason) = match self.watch_checks(content, Vec::new())? {
+            None => return Ok(()),
+            Some(TrialOutcome::Passed(_)) => (SlotEvent::Condemn, content.reason.clone()),
+            Some(TrialOutcome::Failed(reason) | TrialOutcome::Unclear(reason)) => {
+                (SlotEvent::Interrupt, format!("the committed release does not pass either: {reason}"))
+            }
+        };
+        self.record_event((slot, content.digest), event, &reason).map(drop)
+    }
+
+    /// Watches the active release until there is an outcome. Returns none if an admin has ended the upgrade.
+    fn watch_checks(
+        &mut self,
+        content: &SlotContent,
+        mut steps: Vec<SwapStep>,
+    ) -> Result<Option<TrialOutcome>, HostError> {
+        let (start, is_trial) = (clock::monotonic(), content.state == SlotState::Trial);
+        let mut trial = if is_trial { Trial::new(&content.options) } else { Trial::new_comparison(&content.options) };
+        let mut observer = TrialObserver::new(&self.root)?;
+        let baseline = content.baseline.as_ref().ok_or_else(|| HostError::unexpected("the trial has no baseline"))?;
+        let subject = if is_trial { "on trial" } else { "checking the committed release" };
+        while self.is_unchanged(content) {
+            let mut seen = match self.run_swap_steps(&mut steps) {
+                Ok(()) => self.observe_node(&mut observer, baseline),
+                Err(crash) => Observation { crashes: vec![crash], ..Observation::default() },
+            };
+            // Pods stay away from a machine that may reboot again, unless CoreDNS may have found no other node.
+            if !is_trial || (seen.fails_only_remotely() && clock::monotonic() - start > BASELINE_TIMEOUT) {
+                let _ = maintenance::uncordon_if_marked(&self.root);
+            }
+            let problem = seen.describe_problem();
+            seen.disturbance = problem.as_ref().and_then(|_| observer.find_disturbance());
+            if let Some(outcome) = trial.judge(clock::monotonic() - start, &seen) {
+                let is_cut_off = matches!(
+                    (&outcome, seen.disturbance),
+                    (TrialOutcome::Unclear(_), Some(Disturbance::ClusterAway(_)))
+                );
+                self.cut_off_release = (is_trial && is_cut_off).then_some(content.digest);
+                return Ok(Some(outcome));
+            }
+            let state = seen.disturbance.map(|disturbance| format!("waiting, because {disturbance}")).or(problem);
+            self.announce(format!("{subject}: {}", state.as_deref().unwrap_or("all health checks pass")));
+            wait::sleep(CHECK_INTERVAL);
+        }
+        Ok(None)
+    }
+
+    fn observe_node(&mut self, observer: &mut TrialObserver, baseline: &BTreeSet<String>) -> Observation {
+        let results = observer.run_checks();
+        let has_result = |check: &str, pass| results.iter().any(|result| result.check == check && result.pass == pass);
+        // A new CoreDNS gets no queries before the control plane has seen that it is ready.
+        let is_control_plane_starting = baseline.contains("static-pods") && !has_result("static-pods", true);
+        if has_result("program/coredns", false) && has_result("api", true) && !is_control_plane_starting {
+            swap::restart_old_coredns(&self.root);
+        }
+        let mut crashes = observer.collect_crashes();
+        let counts = |program: &str| match program {
+            "kubeboot" => true,
+            "coredns" => baseline.contains("dns"),
+            program => baseline.contains(&format!("program/{program}")),
+        };
+        crashes.retain(|crash| counts(&crash.program));
+        if self.canary.take_if(|pod| pod.has_restarted(&self.root)).is_some() {
+            let message = "a container from before the swap was restarted".to_owned();
+            crashes.push(Crash { program: "containerd".to_owned(), count: MAX_CRASHES, message });
+        }
+        Observation { failures: find_failures(baseline, &results), crashes, disturbance: None }
+    }
+
+    /// Returns false once another process has changed the release's state. A table that can't be read changes nothing.
+    fn is_unchanged(&self, content: &SlotContent) -> bool {
+        slot_table::read_slots(&self.root).map_or(true, |slots| slots.slots.values().any(|now| now == content))
+    }
+}
+
+/// An admin's `--force` was meant for the cluster as it was then, not for an unattended repetition.
+fn is_forced(content: &SlotContent) -> bool {
+    content.options.force && content.interruptions == 0
+}

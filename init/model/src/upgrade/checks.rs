@@ -1,0 +1,146 @@
+//! The health checks that a trial adds to those of a boot ([`crate::health`]).
+//!
+//! After a live swap, the Node and the pods look healthy because of what the old release did. So a trial also asks
+//! which release each process comes from, and starts a probe pod that sends packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+
+use crate::health::{HealthCheckResult, NOT_CHECKED, ObservedPod};
+use crate::kubernetes::{PAUSE_IMAGE, select_dns_address};
+use crate::settings::Settings;
+
+/// The prefix of the checks of single workloads in `kube-system`, such as those that users run as their own checks.
+const POD_CHECK_PREFIX: &str = "pod/";
+/// The prefix of the probe pod's name.
+pub const PROBE_POD_NAME: &str = "kubeboot-probe";
+/// The port on which the probe pod reports its results.
+pub const PROBE_PORT: u16 = 8080;
+
+/// A process whose program is in a release.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReleaseProcess {
+    pub pid: i32,
+    /// The name of the program; for kubeboot with its subcommand, as in `kubeboot-agent`.
+    pub program: String,
+    /// The name of the release's mount point.
+    pub mount: String,
+    pub is_from_active_release: bool,
+}
+
+/// Checks that a program runs, and only from the active release.
+pub fn check_program(program: &str, processes: &[ReleaseProcess]) -> HealthCheckResult {
+    let instances = processes.iter().filter(|process| process.program == program);
+    let result = match instances.min_by_key(|process| process.is_from_active_release) {
+        Some(process) if process.is_from_active_release => Ok(format!("process {}", process.pid)),
+        Some(process) => Err(format!("process {} is from the previous release", process.pid)),
+        // The scheduler decides where CoreDNS runs.
+        None if program == "coredns" => Ok("it does not run on this node".to_owned()),
+        None => Err("it does not run".to_owned()),
+    };
+    HealthCheckResult::new(format!("program/{program}"), result)
+}
+
+/// Checks each workload of `kube-system` separately, so that one that was broken before hides no other.
+pub fn check_workloads(pods: &[ObservedPod]) -> Vec<HealthCheckResult> {
+    let mut results = BTreeMap::new();
+    for pod in pods.iter().filter(|pod| !pod.finished && !pod.is_mirror) {
+        let result = results.entry(&pod.workload).or_insert_with(|| Ok("ready".to_owned()));
+        if !pod.is_running() {
+            *result = Err(format!("{} is {}", pod.name, pod.describe_state()));
+        }
+    }
+    let check = |(workload, result)| HealthCheckResult::new(format!("{POD_CHECK_PREFIX}{workload}"), result);
+    results.into_iter().map(check).collect()
+}
+
+/// Returns the checks of the baseline that do not pass, in the order of `results`. A check without a result fails,
+/// unless it belongs to a workload that has left the node.
+pub fn find_failures(baseline: &BTreeSet<String>, results: &[HealthCheckResult]) -> Vec<HealthCheckResult> {
+    let failed = results.iter().filter(|result| !result.pass && baseline.contains(&result.check)).cloned();
+    let missing = baseline
+        .iter()
+        .filter(|check| !check.starts_with(POD_CHECK_PREFIX) && !results.iter().any(|result| result.check == **check));
+    failed.chain(missing.map(|check| HealthCheckResult::new(check, Err(NOT_CHECKED.to_owned())))).collect()
+}
+
+/// Returns whether a check can fail because of pods on other nodes.
+pub fn depends_on_other_nodes(check: &str) -> bool {
+    matches!(check, "dns" | "pod-network") || check.starts_with(POD_CHECK_PREFIX)
+}
+
+/// Builds the probe pod. It runs the OS image's kubeboot, which the release under test can't change.
+pub fn build_probe_pod(name: &str, settings: &Settings) -> Value {
+    let services = settings.cluster.service_cidr;
+    let api = SocketAddr::new(services.nth(1).unwrap_or(services.address), 443);
+    let mut command = vec!["/kubeboot".to_owned(), "probe".to_owned(), format!("--api={api}")];
+    if settings.addons.iter().any(|addon| addon == "coredns") {
+        command.push(format!("--dns={}", SocketAddr::new(select_dns_address(settings), 53)));
+    }
+    json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": name, "namespace": "kube-system"},
+        "spec": {
+            "terminationGracePeriodSeconds": 1,
+            "tolerations": [{"operator": "Exists"}],
+            "containers": [{
+                "name": "probe",
+                "image": PAUSE_IMAGE,
+                "imagePullPolicy": "Never",
+                "command": command,
+                "securityContext": {
+                    "allowPrivilegeEscalation": false,
+                    "capabilities": {"drop": ["ALL"]},
+                    "readOnlyRootFilesystem": true,
+                    "runAsUser": 65534,
+                },
+                "volumeMounts": [{"name": "kubeboot", "mountPath": "/kubeboot", "readOnly": true}],
+            }],
+            "volumes": [{"name": "kubeboot", "hostPath": {"path": "/usr/bin/kubeboot", "type": "File"}}],
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::health::parse_pods;
+    use crate::upgrade::checks::*;
+
+    #[test]
+    fn process_of_the_old_release_fails_its_check() {
+        let kubelet = |is_from_active_release| ReleaseProcess {
+            pid: 1,
+            program: "kubelet".into(),
+            mount: String::new(),
+            is_from_active_release,
+        };
+        assert!(check_program("kubelet", &[kubelet(true)]).pass);
+        assert!(!check_program("kubelet", &[kubelet(true), kubelet(false)]).pass);
+        assert!(!check_program("containerd", &[kubelet(true)]).pass);
+    }
+
+    #[test]
+    fn pod_that_was_broken_before_does_not_count() {
+        let observe = |pods: &[(&str, &str)]| {
+            let build_pod = |(name, ready): &(&str, &str)| {
+                let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]});
+                json!({"metadata": {"name": name, "generateName": name[..name.len() - 1]}, "status": status})
+            };
+            let pods = json!({"items": pods.iter().map(build_pod).collect::<Vec<_>>()});
+            check_workloads(&parse_pods(&pods, &BTreeSet::new()))
+        };
+        let before = observe(&[("broken-1", "False"), ("check-1", "True"), ("moved-1", "True")]);
+        let baseline = before.into_iter().filter(|result| result.pass).map(|result| result.check).collect();
+        assert_eq!(find_failures(&baseline, &observe(&[("broken-1", "False"), ("check-2", "True")])), []);
+        let failures = find_failures(&baseline, &observe(&[("broken-1", "False"), ("check-2", "False")]));
+        assert_eq!(failures, [HealthCheckResult::new("pod/check", Err("check-2 is running, not ready".into()))]);
+    }
+
+    #[test]
+    fn check_without_a_result_fails() {
+        assert_eq!(find_failures(&["new-pod".to_owned()].into(), &[])[0].observed, NOT_CHECKED);
+    }
+}

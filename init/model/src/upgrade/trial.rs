@@ -1,0 +1,237 @@
+//! Judges a release by a series of observations. Times are monotonic, so setting the clock changes no deadline.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::health::HealthCheckResult;
+use crate::upgrade::UpgradeOptions;
+use crate::upgrade::checks::depends_on_other_nodes;
+use crate::upgrade::surroundings::Disturbance;
+
+/// This many crashes of one program fail a trial before its timeout. Programs that wait for each other may exit once
+/// or twice while a node starts.
+pub const MAX_CRASHES: u32 = 3;
+/// A disturbed trial ends after this many times its timeout.
+const MAX_TIMEOUTS: u32 = 3;
+
+/// How long the committed release may fail checks that depend on other nodes, once everything else works.
+const COMPARISON_GRACE: Duration = Duration::from_secs(60);
+
+/// What was seen at one moment of a trial.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observation {
+    /// The checks of the baseline that do not pass.
+    pub failures: Vec<HealthCheckResult>,
+    /// The crashes since the previous observation.
+    pub crashes: Vec<Crash>,
+    pub disturbance: Option<Disturbance>,
+}
+
+/// Exits of one program.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Crash {
+    pub program: String,
+    pub count: u32,
+    /// The program's last message.
+    pub message: String,
+}
+
+/// How a trial ends, with the reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TrialOutcome {
+    Passed(String),
+    Failed(String),
+    /// The surroundings allowed no verdict.
+    Unclear(String),
+}
+
+/// The state of a trial. Times count from the swap.
+#[derive(Debug)]
+pub struct Trial {
+    hold: Duration,
+    timeout: Duration,
+    /// From this time on, a failing check fails the trial. Disturbances postpone it.
+    deadline: Duration,
+    last_observation: Duration,
+    passing_since: Option<Duration>,
+    crashes: BTreeMap<String, u32>,
+    last_disturbance: Option<Disturbance>,
+    time_without_cluster: Duration,
+    /// For a comparison: the rest of [`COMPARISON_GRACE`].
+    grace: Option<Duration>,
+}
+
+/// Returns the time after which every trial has ended.
+pub fn compute_trial_limit(options: &UpgradeOptions) -> Duration {
+    Duration::from_secs(u64::from(options.timeout) * u64::from(MAX_TIMEOUTS) + u64::from(options.hold))
+}
+
+impl Trial {
+    pub fn new(options: &UpgradeOptions) -> Self {
+        let timeout = Duration::from_secs(options.timeout.into());
+        Trial {
+            hold: Duration::from_secs(options.hold.into()),
+            timeout,
+            deadline: timeout,
+            last_observation: Duration::ZERO,
+            passing_since: None,
+            crashes: BTreeMap::new(),
+            last_disturbance: None,
+            time_without_cluster: Duration::ZERO,
+            grace: None,
+        }
+    }
+
+    /// Judges the committed release after another has failed. It must not outwait an outage that the other one met.
+    pub fn new_comparison(options: &UpgradeOptions) -> Self {
+        Trial { grace: Some(COMPARISON_GRACE), ..Trial::new(options) }
+    }
+
+    /// Takes the next observation, and returns the outcome if the trial ends with it.
+    pub fn judge(&mut self, now: Duration, seen: &Observation) -> Option<TrialOutcome> {
+        let interval = now.saturating_sub(std::mem::replace(&mut self.last_observation, now));
+        if let Some(disturbance) = &seen.disturbance {
+            // Programs back off while they fail, so they need time after even a short disturbance.
+            self.deadline = (self.deadline + interval).max(now + self.timeout / 2);
+            self.last_disturbance = Some(disturbance.clone());
+            if matches!(disturbance, Disturbance::ClusterAway(_)) {
+                self.time_without_cluster += interval;
+            }
+        }
+        for Crash { program, count, message } in &seen.crashes {
+            if seen.disturbance.as_ref().is_some_and(|disturbance| disturbance.can_crash(program)) {
+                continue;
+            }
+            let total = self.crashes.entry(program.clone()).or_default();
+            *total = total.saturating_add(*count);
+            if *total >= MAX_CRASHES {
+                let seconds = now.as_secs();
+                return Some(TrialOutcome::Failed(format!("{program} keeps failing after {seconds} s: {message}")));
+            }
+        }
+        let Some(problem) = seen.describe_problem() else {
+            let since = *self.passing_since.get_or_insert(now);
+            let (after, held) = (since.as_secs_f64(), (now - since).as_secs());
+            let reason = format!("all health checks passed after {after:.1} s, and kept passing for {held} s");
+            return (now - since >= self.hold).then_some(TrialOutcome::Passed(reason));
+        };
+        self.passing_since = None;
+        if seen.fails_only_remotely() {
+            self.grace = self.grace.map(|grace| grace.saturating_sub(interval));
+        }
+        if now >= self.deadline || self.grace == Some(Duration::ZERO) {
+            return Some(TrialOutcome::Failed(format!("after {} s, {problem}", now.as_secs())));
+        }
+        // The release itself may have cut the node off, and then it must be gone before the node's pods are evicted.
+        let is_over = now >= self.timeout * MAX_TIMEOUTS || self.time_without_cluster >= self.timeout;
+        let disturbance = self.last_disturbance.as_ref().filter(|_| is_over)?;
+        Some(TrialOutcome::Unclear(format!("{disturbance}; {problem}")))
+    }
+}
+
+impl Observation {
+    /// Returns whether checks fail, and pods on other nodes could be the cause of all of them.
+    pub fn fails_only_remotely(&self) -> bool {
+        !self.failures.is_empty() && self.failures.iter().all(|failure| depends_on_other_nodes(&failure.check))
+    }
+
+    /// Names the first thing that is wrong; the others often follow from it.
+    pub fn describe_problem(&self) -> Option<String> {
+        let crash = self.crashes.first().map(|crash| format!("{} failed: {}", crash.program, crash.message));
+        crash.or_else(|| self.failures.first().map(|it| format!("the check {} fails: {}", it.check, it.observed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use crate::upgrade::surroundings::{DiskSpace, Surroundings};
+    use crate::upgrade::trial::*;
+
+    /// Observes once a second. Returns the outcome and its time.
+    fn run_trial(observe: impl Fn(u64) -> Observation) -> (TrialOutcome, u64) {
+        let mut trial = Trial::new(&UpgradeOptions::DEFAULT);
+        let mut seconds = 0..=compute_trial_limit(&UpgradeOptions::DEFAULT).as_secs();
+        let judge = |second| Some((trial.judge(Duration::from_secs(second), &observe(second))?, second));
+        seconds.find_map(judge).expect("every trial ends within its limit")
+    }
+
+    fn observe(is_failing: bool, crashed: Option<&str>, disturbance: Option<Disturbance>) -> Observation {
+        let failure = is_failing.then(|| HealthCheckResult::new("dns", Err("no answer".into())));
+        let crash = crashed.map(|program| Crash { program: program.into(), count: 1, message: "panic".into() });
+        Observation { failures: Vec::from_iter(failure), crashes: Vec::from_iter(crash), disturbance }
+    }
+
+    fn disturb(kind: usize) -> Option<Disturbance> {
+        let surroundings = Surroundings {
+            cluster_problem: (kind == 0).then(|| "no route".into()),
+            disk: DiskSpace { available: if kind == 1 { 9 << 30 } else { 11 << 30 }, total: 100 << 30 },
+            io_pressure: if kind == 2 { 80.0 } else { 5.0 },
+            clock_step: if kind == 3 { 365 * 86_400 } else { 2 },
+        };
+        surroundings.find_disturbance()
+    }
+
+    #[test]
+    fn one_failure_starts_the_hold_again() {
+        let (outcome, second) = run_trial(|second| observe(second < 10 || second == 50, None, None));
+        let reason = "all health checks passed after 51.0 s, and kept passing for 60 s";
+        assert_eq!((outcome, second), (TrialOutcome::Passed(reason.into()), 111));
+    }
+
+    #[test]
+    fn hang_fails_at_the_timeout() {
+        let (outcome, _) = run_trial(|_| observe(true, None, disturb(4)));
+        assert_eq!(outcome, TrialOutcome::Failed("after 240 s, the check dns fails: no answer".into()));
+    }
+
+    #[test]
+    fn crash_between_passing_observations_counts() {
+        let (outcome, _) = run_trial(|second| observe(false, (second % 31 == 30).then_some("kube-apiserver"), None));
+        assert_eq!(outcome, TrialOutcome::Failed("kube-apiserver keeps failing after 92 s: panic".into()));
+    }
+
+    #[test]
+    fn lost_network_does_not_excuse_containerd() {
+        assert!(matches!(run_trial(|_| observe(true, Some("containerd"), disturb(0))), (TrialOutcome::Failed(_), 2)));
+    }
+
+    #[test]
+    fn network_that_is_away_for_a_day_gives_no_verdict() {
+        assert!(matches!(run_trial(|_| observe(true, Some("flanneld"), disturb(0))), (TrialOutcome::Unclear(_), 240)));
+    }
+
+    #[test]
+    fn committed_release_does_not_outwait_a_dns_outage() {
+        let mut trial = Trial::new_comparison(&UpgradeOptions::DEFAULT);
+        let outcome =
+            (0..).find_map(|second| trial.judge(Duration::from_secs(second), &observe(second < 170, None, None)));
+        assert_eq!(outcome, Some(TrialOutcome::Failed("after 60 s, the check dns fails: no answer".into())));
+    }
+
+    proptest! {
+        #[test]
+        fn fault_of_the_surroundings_never_fails_a_trial(
+            kind in 0..4_usize, startup in 0..200_u64, start in 0..260_u64, length in 1..900_u64, recovery in 0..100_u64
+        ) {
+            let (outcome, _) = run_trial(|second| {
+                let is_disturbed = (start..start + length).contains(&second);
+                let is_failing = second < startup || (start..start + length + recovery).contains(&second);
+                observe(is_failing, is_disturbed.then_some("etcd"), disturb(kind).filter(|_| is_disturbed))
+            });
+            prop_assert!(!matches!(outcome, TrialOutcome::Failed(_)), "{outcome:?}");
+            let is_too_long = start + length + recovery > 720 || (kind == 0 && length >= 240);
+            prop_assert!(is_too_long || matches!(outcome, TrialOutcome::Passed(_)), "{outcome:?}");
+        }
+
+        #[test]
+        fn release_that_keeps_breaking_never_passes(period in 1..=60_u64, crashes: bool, kind in 0..5_usize) {
+            let (outcome, _) = run_trial(|second| {
+                let breaks = second % period == 0;
+                observe(breaks && !crashes, (breaks && crashes).then_some("kubelet"), disturb(kind))
+            });
+            prop_assert!(!matches!(outcome, TrialOutcome::Passed(_)), "{outcome:?}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The admin requests that upgrade, restart or back up the machine that receives them.
+
+use model::certificates::UnixSeconds;
+use model::etcd::snapshots::parse_snapshot_number;
+use model::facts::find_rfc1123_problem;
+use model::upgrade::UpgradeOptions;
+use model::upgrade::plan::UpgradePlan;
+use model::upgrade::source::ReleaseSource;
+use serde::{Deserialize, Serialize};
+
+use crate::admin::request::MAX_DRAIN_TIMEOUT;
+
+/// The range of an upgrade's `hold` and `timeout`, in seconds.
+pub const TRIAL_SECONDS: std::ops::RangeInclusive<u32> = 5..=3600;
+
+/// The body of [`AdminRequest::Maintenance`](crate::admin::AdminRequest::Maintenance).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "operation", rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
+pub enum MaintenanceRequest {
+    /// Stages a release and requests its trial. Answer: one [`UpgradeMessage`] per line.
+    Upgrade {
+        source: ReleaseSource,
+        options: UpgradeOptions,
+        plan_only: bool,
+        /// The admin's clock. A node whose own clock was set back still refuses an expired release.
+        now: UnixSeconds,
+    },
+    /// Answer: [`model::upgrade::status::ReleaseStatus`].
+    Rollback { reboot: bool, force: bool },
+    /// Answer: [`model::upgrade::status::ReleaseStatus`].
+    ReleaseList {},
+    /// Reads the slots' files, and discards damaged ones. Answer: a [`model::health::HealthCheckResult`] for each.
+    ReleaseVerify {},
+    /// Answer: `{"node": …}`.
+    Node { name: String, action: NodeAction, drain_timeout: Option<u32>, force: bool },
+    /// Answer: a list with the new [`model::etcd::snapshots::Snapshot`].
+    EtcdSnapshot {},
+    /// Answer: the list of all snapshots.
+    EtcdList {},
+    /// Answer: `{"restored": …}`. The machine reboots.
+    EtcdRestore { snapshot: String },
+    /// Answer: a tar archive, encrypted with age.
+    Backup {},
+}
+
+/// What happens to a node after its pods have moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeAction {
+    Drain,
+    Reboot,
+    Shutdown,
+}
+
+/// A line of the answer to an upgrade request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UpgradeMessage {
+    Plan(UpgradePlan),
+    /// How many bytes the node has verified.
+    Progress {
+        done: u64,
+        total: u64,
+    },
+    /// The trial is requested. Contains the number of this entry in the history.
+    Requested(u64),
+}
+
+impl MaintenanceRequest {
+    pub fn is_allowed_on_workers(&self) -> bool {
+        !matches!(self, Self::EtcdSnapshot {} | Self::EtcdList {} | Self::EtcdRestore { .. } | Self::Backup {})
+    }
+
+    /// Returns the command that sends this request, for logs and suggestions.
+    pub fn command_line(&self) -> String {
+        let flag = |name: &'static str, is_set: bool| if is_set { name } else { "" };
+        match self {
+            Self::Upgrade { source, options, plan_only, .. } => {
+                let flags =
+                    [flag(" --plan", *plan_only), flag(" --reboot", options.reboot), flag(" --force", options.force)];
+                format!("upgrade {source:?}{}", flags.concat())
+            }
+            Self::Rollback { reboot, force } => {
+                format!("rollback{}{}", flag(" --reboot", *reboot), flag(" --force", *force))
+            }
+            Self::ReleaseList {} => "release list".to_owned(),
+            Self::ReleaseVerify {} => "release verify".to_owned(),
+            Self::Node { name, action, force, .. } => {
+                format!("node {action:?} {name}{}", flag(" --force", *force)).to_lowercase()
+            }
+            Self::EtcdSnapshot {} => "etcd snapshot".to_owned(),
+            Self::EtcdList {} => "etcd list".to_owned(),
+            Self::EtcdRestore { snapshot } => format!("etcd restore {snapshot}"),
+            Self::Backup {} => "backup".to_owned(),
+        }
+    }
+
+    pub fn failure_summary(&self) -> &'static str {
+        match self {
+            Self::Upgrade { .. } => "The machine was not upgraded",
+            Self::Rollback { .. } => "The machine was not rolled back",
+            Self::ReleaseList {} => "The releases can't be listed",
+            Self::ReleaseVerify {} => "The releases can't be verified",
+            Self::Node { action: NodeAction::Drain, .. } => "The node was not drained",
+            Self::Node { .. } => "The machine keeps running",
+            Self::EtcdSnapshot {} => "No snapshot was taken",
+            Self::EtcdList {} => "The snapshots can't be listed",
+            Self::EtcdRestore { .. } => "No snapshot was restored",
+            Self::Backup {} => "No backup was created",
+        }
+    }
+
+    /// Checks the request's limits. The error has the reason and the fix.
+    pub(super) fn validate(&self) -> Result<(), (String, &'static str)> {
+        match self {
+            Self::Upgrade { options, .. }
+                if ![options.hold, options.timeout].iter().all(|time| TRIAL_SECONDS.contains(time)) =>
+            {
+                let reason = format!("expected times of {} to {} s", TRIAL_SECONDS.start(), TRIAL_SECONDS.end());
+                Err((reason, "give another --hold or --timeout."))
+            }
+            Self::Upgrade { options: UpgradeOptions { drain_timeout: Some(seconds), .. }, .. }
+            | Self::Node { drain_timeout: Some(seconds), .. }
+                if !(1..=MAX_DRAIN_TIMEOUT).contains(&u64::from(*seconds)) =>
+            {
+                Err((format!("pods have 1 to {MAX_DRAIN_TIMEOUT} s to move"), "give another --drain-timeout."))
+            }
+            Self::Node { name, .. } if find_rfc1123_problem(name).is_some() => {
+                Err(("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"))
+            }
+            Self::EtcdRestore { snapshot } if parse_snapshot_number(snapshot).is_none() => Err((
+                "expected the name of a snapshot, such as upgrade-7".to_owned(),
+                "take it from: kubeboot etcd list",
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::AdminRequest;
+    use crate::admin::exchange::{ClientEvent, ClientExchange, ClientStep, parse_request};
+    use crate::admin::frame::Frame;
+    use crate::admin::maintenance::*;
+
+    fn build_upgrade(length: u64, hold: u32) -> AdminRequest {
+        let (source, options) = (ReleaseSource::Upload { length }, UpgradeOptions { hold, ..UpgradeOptions::DEFAULT });
+        AdminRequest::Maintenance(MaintenanceRequest::Upgrade { source, options, plan_only: false, now: 0 })
+    }
+
+    #[test]
+    fn node_checks_the_limits_of_a_request() {
+        let send = |request: &AdminRequest| parse_request(&ClientExchange::start(request, 0).unwrap().1);
+        assert_eq!(send(&build_upgrade(1, 60)), Ok(build_upgrade(1, 60)));
+        assert!(send(&build_upgrade(1, 0)).is_err());
+        assert!(send(&AdminRequest::Maintenance(MaintenanceRequest::EtcdRestore { snapshot: "../x".into() })).is_err());
+    }
+
+    #[test]
+    fn node_fetches_only_a_bounded_part_of_an_offered_file() {
+        let count_uploads = |request: AdminRequest, length| {
+            let (mut client, _) = ClientExchange::start(&request, 0).unwrap();
+            let frame = Frame::Fetch { offset: 7, length }.encode().unwrap();
+            let upload = ClientStep::Upload { offset: 7, length: length as usize };
+            (0..10).filter(|_| client.handle(&ClientEvent::Message(&frame)) == upload).count()
+        };
+        assert_eq!(count_uploads(build_upgrade(200, 60), 100), 4);
+        assert_eq!(count_uploads(build_upgrade(1 << 32, 60), 1 << 30), 0);
+        assert_eq!(count_uploads(AdminRequest::Members {}, 1), 0);
+    }
+}
