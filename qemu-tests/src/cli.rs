@@ -119,7 +119,7 @@ const MIN_FREE_CACHE: (u64, u64) = (4 << 30, 20 << 30);
 
 /// How many minutes of sampled scenarios a run includes, measured on one of two busy processors. On two cores, a
 /// run with a warm cache should take 45 minutes; its last lines say how long it took.
-const SAMPLED_SCENARIO_MINUTES: u32 = 16;
+const SAMPLED_SCENARIO_MINUTES: u32 = 14;
 
 /// If a run has taken longer than this before its machines start, as a first build does, it skips the sampled
 /// scenarios: CI stops it after 90 minutes.

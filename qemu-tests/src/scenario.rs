@@ -36,7 +36,8 @@ pub enum Schedule {
     Always,
     /// Runs whose seed selects it. The number is roughly the minutes of work for one of two busy processors.
     Sampled(u32),
-    /// Only runs with `--long`: it needs an image or an older Kubernetes that no other test needs.
+    /// Only runs with `--long`: it needs an image or an older Kubernetes that no other test needs, or it takes more
+    /// time than a run has for sampled scenarios.
     LongRunsOnly,
 }
 

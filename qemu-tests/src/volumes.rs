@@ -43,14 +43,20 @@ pub fn create_user_data_volume(
             copy.arg("-s").arg("-i").arg(&volume).args(list_entries(&tree)?).arg("::/");
             run_command(&mut copy, "copy files to a vfat volume")?;
         }
-        VolumeFormat::Iso9660 => {
-            host::ensure_packages(&["xorriso"])?;
-            let mut xorriso = Command::new("xorriso");
-            xorriso.args(["-as", "mkisofs", "-quiet", "-J", "-R", "-V", label, "-o"]).args([&volume, &tree]);
-            run_command(&mut xorriso, "create an ISO 9660 volume")?;
-        }
+        VolumeFormat::Iso9660 => create_iso_volume(&volume, label, &tree)?,
     }
     Ok(volume)
+}
+
+/// Creates an ISO 9660 volume with one file, or with the files in a folder.
+///
+/// # Errors
+/// As for [`create_user_data_volume`].
+pub fn create_iso_volume(volume: &Path, label: &str, contents: &Path) -> Result<()> {
+    host::ensure_packages(&["xorriso"])?;
+    let mut xorriso = Command::new("xorriso");
+    xorriso.args(["-as", "mkisofs", "-quiet", "-J", "-R", "-V", label, "-o"]).args([volume, contents]);
+    run_command(&mut xorriso, "create an ISO 9660 volume")
 }
 
 /// Creates a volume with the label `kubeboot-images` that contains OCI archives.

@@ -96,6 +96,14 @@ impl TestNetwork {
         self.run_ip(&["link", "set", &format!("tap{index}"), "nomaster"])
     }
 
+    /// Undoes [`TestNetwork::disconnect_machine`].
+    ///
+    /// # Errors
+    /// `ip` failed.
+    pub fn reconnect_machine(&self, index: u8) -> Result<()> {
+        self.run_ip(&["link", "set", &format!("tap{index}"), "master", BRIDGE_NAME])
+    }
+
     fn run_ip(&self, arguments: &[&str]) -> Result<()> {
         run_ip(&[&["netns", "exec", &self.namespace, "ip"], arguments].concat())
     }

@@ -35,6 +35,14 @@ pub fn build_busybox_registry_archive() -> Result<PathBuf> {
     Ok(build_busybox_archives()?.join(ARCHIVES[1].0))
 }
 
+/// Returns the static busybox program.
+///
+/// # Errors
+/// As for [`build_busybox_archive`].
+pub fn build_busybox_program() -> Result<PathBuf> {
+    Ok(build_busybox_archives()?.join("busybox"))
+}
+
 /// File names of the archives, each with the page that the image's web server serves.
 const ARCHIVES: [(&str, &[u8]); 2] =
     [("busybox.tar", b"a page from the pod\n"), ("registry.tar", b"a page from the registry\n")];
@@ -59,6 +67,7 @@ fn build_busybox_archives() -> Result<PathBuf> {
                 )?,
             )?;
         }
+        fs::copy(&program, folder.join("busybox"))?;
         fs::remove_dir_all(&work).with_context(|| format!("can't remove {}", work.display()))
     })
 }

@@ -173,7 +173,7 @@ impl AdminClient {
 
     /// Builds a kubeboot command that authenticates with this key. It verifies the cluster by its seed's fingerprint,
     /// which kubeboot then remembers.
-    fn build_command(&self, index: u8, key: &Path, arguments: &[&str]) -> Command {
+    pub(super) fn build_command(&self, index: u8, key: &Path, arguments: &[&str]) -> Command {
         let mut command = command_in_namespace(self.namespace.as_deref(), &self.program.to_string_lossy());
         command
             .args([

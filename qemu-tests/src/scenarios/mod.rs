@@ -18,6 +18,7 @@ mod reboot;
 mod releases;
 mod reset;
 mod secrets;
+mod upgrade;
 mod var_partition;
 mod workload;
 
@@ -34,6 +35,7 @@ pub fn list_all() -> Vec<&'static Scenario> {
         bootstrap::SCENARIOS,
         control_planes::SCENARIOS,
         join::SCENARIOS,
+        upgrade::SCENARIOS,
         discovery::SCENARIOS,
         join_rejections::SCENARIOS,
         admin::SCENARIOS,

@@ -1,0 +1,220 @@
+//! The machines of an upgrade scenario, and their admin.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Child;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use model::slots::SlotState;
+use model::timeline::EventKind;
+use model::token::NodeRole;
+use model::upgrade::status::ReleaseStatus;
+use serde_json::json;
+
+use crate::kubectl::Kubectl;
+use crate::machine::{Machine, MachineSpec, report_channel};
+use crate::oci::BUSYBOX_IMAGE;
+use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, await_ready_event, check_contains};
+use crate::scenarios::admin::{AdminClient, create_ssh_key, read_public_key};
+use crate::scenarios::join::{ClusterTokens, build_founder_spec, build_joining_spec};
+use crate::scenarios::workload;
+use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition, wait_until};
+
+/// The exit code of a refused request.
+pub(super) const REFUSED: i32 = 7;
+/// A short hold, and a timeout that a busy build machine does not reach.
+pub(super) const QUICK_TRIAL: [&str; 2] = ["--hold=5", "--timeout=600"];
+
+/// A cluster whose last machine is the one under test.
+pub(super) struct UpgradeCluster<'a, 'lab> {
+    pub(super) env: &'a mut TestEnvironment<'lab>,
+    pub(super) kubectl: Kubectl,
+    pub(super) machine: Box<dyn Machine>,
+    pub(super) spec: MachineSpec,
+    pub(super) others: Vec<Box<dyn Machine>>,
+    pub(super) client: AdminClient,
+    pub(super) key: PathBuf,
+    command_count: u32,
+}
+
+/// A kubeboot command that runs in the background. It is killed when this value is dropped.
+pub(super) struct RunningCommand {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
+    /// Starts a founder and machines with these roles, and waits until all are healthy.
+    pub(super) fn start(env: &'a mut TestEnvironment<'lab>, joining: &[NodeRole]) -> Result<Self> {
+        let (tokens, images, key) = (ClusterTokens::new(env), env.create_image_volume()?, create_ssh_key(env, "ann")?);
+        let mut spec = build_founder_spec(env, &tokens, &images)?;
+        spec.kernel_parameters.push(format!("kubeboot.admin=\"{}\"", read_public_key(&key)?));
+        let (mut machine, mut others) = (env.start_machine(spec.clone())?, Vec::new());
+        let kubectl = env.await_admin_kubectl(&*machine)?;
+        await_ready_event(&*machine)?;
+        for (index, role) in (1..).zip(joining) {
+            spec = build_joining_spec(env, *role, &format!("node-{index}"), index, &tokens, &images)?;
+            others.push(std::mem::replace(&mut machine, env.start_machine(spec.clone())?));
+        }
+        others.iter().chain([&machine]).try_for_each(|machine| await_ready_event(&**machine).map(drop))?;
+        let client = AdminClient::new(env, &kubectl, &tokens)?;
+        let mut cluster = UpgradeCluster { env, kubectl, machine, spec, others, client, key, command_count: 0 };
+        cluster.await_status("the machine to answer its admin", |_| true)?;
+        Ok(cluster)
+    }
+
+    /// Starts kubeboot against the machine with this index on the network.
+    pub(super) fn spawn_at(&mut self, index: u8, arguments: &[&str]) -> Result<RunningCommand> {
+        self.command_count += 1;
+        let log = self.env.folder.join(format!("command-{:02}.log", self.command_count));
+        let file = File::create(&log)?;
+        let mut command = self.client.build_command(index, &self.key, arguments);
+        Ok(RunningCommand { child: command.stdout(file.try_clone()?).stderr(file).spawn()?, log })
+    }
+
+    pub(super) fn spawn(&mut self, arguments: &[&str]) -> Result<RunningCommand> {
+        self.spawn_at(self.spec.network_index, arguments)
+    }
+
+    /// Waits for a command's end, and checks its exit code and its output.
+    pub(super) fn finish(&mut self, mut command: RunningCommand, code: i32, expected: &[&str]) -> Result<String> {
+        let read_output = || fs::read_to_string(&command.log).unwrap_or_default();
+        let status = wait_until("kubeboot to end", READY_TIMEOUT, Duration::from_millis(100), || {
+            match self.restart_if_stopped().and_then(|()| Ok(command.child.try_wait()?)) {
+                Ok(Some(status)) => PollOutcome::Met(status),
+                Ok(None) => PollOutcome::Pending(read_output()),
+                Err(error) => PollOutcome::Impossible(format!("{error:#}")),
+            }
+        })?;
+        let output = read_output();
+        ensure!(status.code() == Some(code), "expected the exit code {code}, found {status}:\n{output}");
+        check_contains(&output, expected).map(|()| output)
+    }
+
+    /// Runs kubeboot against the machine under test.
+    pub(super) fn run(&mut self, arguments: &[&str], code: i32, expected: &[&str]) -> Result<String> {
+        let command = self.spawn(arguments)?;
+        self.finish(command, code, expected).with_context(|| format!("kubeboot {}", arguments.join(" ")))
+    }
+
+    /// Upgrades to a good release. Returns the seconds from the swap until all health checks passed.
+    pub(super) fn upgrade(&mut self, source: &str, flags: &[&str]) -> Result<f64> {
+        let output =
+            self.run(&[&["upgrade", source, "--wait"], &QUICK_TRIAL[..], flags].concat(), 0, &["committed"])?;
+        let seconds =
+            output.split_once("checks passed after ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+        seconds.with_context(|| format!("the commit names no time:\n{output}"))
+    }
+
+    /// A reboot ends a test machine's process, so the test plays the firmware.
+    fn restart_if_stopped(&mut self) -> Result<()> {
+        if !self.machine.is_running()? {
+            self.machine = self.env.start_machine(self.spec.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the machine has stopped, boots it, and returns the seconds until it is healthy.
+    pub(super) fn await_reboot(&mut self) -> Result<f64> {
+        self.machine.wait_until_stopped(STOP_TIMEOUT)?;
+        self.restart_if_stopped()?;
+        self.measure_boot()
+    }
+
+    /// Returns the seconds from the start of this boot until the machine was healthy.
+    pub(super) fn measure_boot(&self) -> Result<f64> {
+        self.machine.report().wait_for("the node to be Ready", READY_TIMEOUT, |text| {
+            let events = report_channel::parse_events(text);
+            events.iter().find(|event| matches!(event.kind, EventKind::Ready { .. })).map(|event| event.t)
+        })
+    }
+
+    pub(super) fn await_status(
+        &mut self,
+        condition: &str,
+        accept: impl Fn(&ReleaseStatus) -> bool,
+    ) -> Result<ReleaseStatus> {
+        wait_until(condition, READY_TIMEOUT, Duration::from_millis(500), || {
+            let arguments = ["release", "list", "--output=json"];
+            let text = self
+                .restart_if_stopped()
+                .and_then(|()| self.client.run_ok_at(self.spec.network_index, &self.key, &arguments));
+            PollOutcome::from_result(text.and_then(|text| {
+                let status = serde_json::from_str(&text)?;
+                ensure!(accept(&status), "{text}");
+                Ok(status)
+            }))
+        })
+    }
+
+    /// Waits until the machine has nothing left to do, and checks that it has committed this build.
+    pub(super) fn await_commit(&mut self, build: u32) -> Result<ReleaseStatus> {
+        let status = self.await_status("the upgrade to end", ReleaseStatus::is_settled)?;
+        let last = status.table.history.last().context("the history is empty")?;
+        let is_committed = last.version.build == build && last.state == SlotState::Committed;
+        ensure!(
+            is_committed && last.digest == status.active.digest,
+            "expected a commit of build {build}, found: {last}"
+        );
+        Ok(status)
+    }
+
+    /// Runs a shell script as root on the machine under test.
+    pub(super) fn run_script(&self, script: &str) -> Result<String> {
+        workload::run_on_node(&self.kubectl, Some(&self.spec.name), &["sh", "-ec", script])
+    }
+
+    /// Starts a Service with one pod, and a pod that logs a request to it five times a second.
+    pub(super) fn start_workload(&self) -> Result<()> {
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
+            "spec": {"selector": {"app": "web"}, "clusterIP": "10.96.0.80", "ports": [{"port": 80}]},
+        });
+        self.kubectl.apply(&service.to_string())?;
+        self.start_pod("web", "exec httpd -f -p 80 -h /www")?;
+        let request = "wget -q -T 30 -O /dev/null http://10.96.0.80/";
+        let log = "read now rest </proc/uptime; echo $now $result";
+        self.start_pod(
+            "client",
+            &format!(
+                "until {request} 2>&-; do sleep 1; done; while :; do {request}; result=$?; {log}; sleep 0.2; done"
+            ),
+        )?;
+        self.kubectl
+            .wait_for_output("a first request", CONDITION_TIMEOUT, &["logs", "client"], |log| !log.is_empty())
+            .map(drop)
+    }
+
+    pub(super) fn start_pod(&self, name: &str, script: &str) -> Result<()> {
+        let container = json!({"name": "main", "image": BUSYBOX_IMAGE, "imagePullPolicy": "Never", "command": ["sh", "-c", script]});
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
+            "spec": {"nodeName": self.spec.name, "terminationGracePeriodSeconds": 1, "containers": [container]},
+        });
+        workload::start_test_pods(&self.kubectl, &pod.to_string())
+    }
+
+    /// Returns the containers of the default namespace, and with `readiness` since when each pod is ready.
+    pub(super) fn describe_pods(&self, readiness: bool) -> Result<String> {
+        let since = if readiness { "{.status.conditions[?(@.type=='Ready')].lastTransitionTime}" } else { "" };
+        let query = format!("jsonpath={{range .items[*]}}{{.status.containerStatuses[0].containerID}} {since} {{end}}");
+        await_condition("the list of pods", || {
+            PollOutcome::from_result(self.kubectl.run(&["get", "pods", "-o", &query]))
+        })
+    }
+
+    pub(super) fn await_cordon(&self, is_cordoned: bool) -> Result<()> {
+        let query = ["get", "node", &self.spec.name, "-o", "jsonpath={.spec.unschedulable}"];
+        let condition = if is_cordoned { "the node to be cordoned" } else { "the node to be uncordoned" };
+        self.kubectl
+            .wait_for_output(condition, CONDITION_TIMEOUT, &query, |text| (text == "true") == is_cordoned)
+            .map(drop)
+    }
+}

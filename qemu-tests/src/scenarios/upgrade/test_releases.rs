@@ -1,0 +1,44 @@
+//! Builds signed releases for the scenarios: good ones, and ones in which a script stands in for one program.
+
+use std::fs;
+
+use anyhow::Result;
+use image_builder::cache::Cache;
+use image_builder::release::{ReleaseInputs, build_test_release};
+
+use crate::oci;
+use crate::scenario::TestEnvironment;
+
+/// A fault of a release.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Fault {
+    /// The path of the program in the release.
+    pub(super) program: &'static str,
+    /// The shell script in its place. `$REAL` is the program itself, and `$BUSYBOX` has the usual tools.
+    pub(super) script: &'static str,
+    /// What the verdict must say.
+    pub(super) verdict: &'static str,
+}
+
+/// Returns the inputs of a release with this build number. It does not expire while this test exists.
+pub(super) fn describe_build(build: u32) -> ReleaseInputs {
+    ReleaseInputs { build, expires: "2100-01-01T00:00:00Z".parse().ok(), ..ReleaseInputs::default() }
+}
+
+/// Builds a release, and returns its file. The next release replaces it, because the folder is in memory.
+pub(super) fn build_release(env: &TestEnvironment, inputs: &ReleaseInputs, fault: Option<Fault>) -> Result<String> {
+    let (path, script, busybox) =
+        (env.folder.join("new.release"), env.folder.join("script"), oci::build_busybox_program()?);
+    if let Some(Fault { program, script: body, .. }) = fault {
+        let real = format!("{}/real", model::paths::RELEASE_MOUNT);
+        fs::write(&script, format!("#!{real}/busybox sh\nREAL={real}/{program} BUSYBOX={real}/busybox\n{body}\n"))?;
+    }
+    build_test_release(&Cache::open()?, inputs, &path, |files| {
+        files.insert("bin/kubeboot".to_owned(), env.lab.kubeboot.clone());
+        let Some(Fault { program, .. }) = fault else { return };
+        let real = files.insert(program.to_owned(), script);
+        files.extend(real.map(|real| (format!("real/{program}"), real)));
+        files.insert("real/busybox".to_owned(), busybox);
+    })?;
+    Ok(path.display().to_string())
+}
