@@ -501,12 +501,13 @@ mod tests {
         };
         let always = list_names(|schedule| schedule == Schedule::Always);
         let mut missing = list_names(|schedule| matches!(schedule, Schedule::Sampled(_)));
-        for seed in 0..100 {
+        // The longest scenarios fit only if they are drawn first, about once in fifty runs.
+        for seed in 0..1000 {
             let names: BTreeSet<_> = select(seed).into_iter().map(|(name, _)| name).collect();
             assert!(always.iter().all(|name| names.contains(name)), "{names:?}");
             missing.retain(|name| !names.contains(name));
         }
-        assert!(missing.is_empty(), "none of a hundred seeds selects {missing:?}");
+        assert!(missing.is_empty(), "none of a thousand seeds selects {missing:?}");
     }
 
     #[test]

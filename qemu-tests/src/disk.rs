@@ -244,7 +244,7 @@ pub fn measure_space_after_var(disk: &Path) -> Result<u64> {
 }
 
 /// Returns the first byte and the length in bytes of the partition with this GPT label.
-fn find_partition(disk: &Path, label: &str) -> Result<(u64, u64)> {
+pub(crate) fn find_partition(disk: &Path, label: &str) -> Result<(u64, u64)> {
     let table = capture_output(Command::new("sfdisk").arg("--json").arg(disk), "read the partition table")?;
     let table: Value = serde_json::from_str(&table).context("the output of sfdisk is no JSON")?;
     let partitions = table["partitiontable"]["partitions"].as_array().cloned().unwrap_or_default();

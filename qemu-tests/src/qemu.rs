@@ -14,7 +14,7 @@ use image_builder::image::OsImage;
 use image_builder::qemu::{self, Accelerator, BootMethod, Drive, RunningMachine, find_free_port};
 use image_builder::tools_tree::ToolsTree;
 
-use crate::machine::network::TestNetwork;
+use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
 use crate::machine::{ApiEndpoint, Backend, Machine, MachineSpec, StartMethod};
 use crate::transcript::Transcript;
 use crate::wait::{PollOutcome, wait_until};
@@ -55,7 +55,7 @@ impl Backend for QemuBackend {
     }
 
     fn has_shared_network(&self) -> bool {
-        // Each machine has a user-mode network of its own, with its own address translation.
+        // The first machine has a user-mode network of its own. A later one can join a founder of another backend.
         false
     }
 
@@ -70,7 +70,7 @@ impl Backend for QemuBackend {
         Ok((listener, address))
     }
 
-    fn start_machine(&self, spec: &MachineSpec, _network: &TestNetwork) -> Result<Box<dyn Machine>> {
+    fn start_machine(&self, spec: &MachineSpec, test_network: &TestNetwork) -> Result<Box<dyn Machine>> {
         let port = find_free_port()?;
         let drive = |path: &Path, read_only| Drive { path: path.to_owned(), format: "raw", read_only };
         let boot_method = match spec.start_method {
@@ -81,7 +81,18 @@ impl Backend for QemuBackend {
                 command_line: self.image.command_line()?,
             },
         };
+        let (index, mut kernel_parameters) = (spec.network_index, spec.kernel_parameters.clone());
+        let is_on_test_network = index > 0 && spec.start_method == StartMethod::Firmware;
         let network = match spec.is_connected {
+            true if is_on_test_network => {
+                let address = TestNetwork::machine_address(index);
+                kernel_parameters
+                    .push(format!("net.ifnames=0 ip={address}::{GATEWAY_ADDRESS}:255.255.255.0::eth0:off"));
+                qemu::NetworkBackend::Tap {
+                    interface: test_network.add_tap(index)?,
+                    mac: TestNetwork::machine_mac_address(index),
+                }
+            }
             true => qemu::NetworkBackend::User { port_forwards: vec![(port, 6443)] },
             false => qemu::NetworkBackend::None,
         };
@@ -91,7 +102,7 @@ impl Backend for QemuBackend {
             accelerator: self.accelerator,
             memory_mib: spec.memory_mib,
             cpus: 2,
-            kernel_parameters: spec.kernel_parameters.clone(),
+            kernel_parameters,
             credentials: spec.credentials.clone(),
             network,
             volumes: spec.volumes.iter().map(|volume| drive(&volume.path, !volume.is_writable)).collect(),
@@ -100,7 +111,8 @@ impl Backend for QemuBackend {
             // A reboot ends the process. The test starts it again, possibly with other kernel parameters.
             extra_arguments: vec!["-no-reboot".into()],
         };
-        let running = machine.start(&self.tools)?;
+        let start = || machine.start(&self.tools);
+        let running = if is_on_test_network { test_network.run_inside(start)? } else { start() }?;
         let logs = [running.console_log(), running.report_file()];
         let process = Arc::new(Mutex::new(running));
         let [console, report] = logs.map(|log| {

@@ -15,7 +15,7 @@ use image_builder::command;
 use crate::disk::MountedVar;
 use crate::lab::{Lab, Labs};
 use crate::machine::{Backend, report_channel};
-use crate::scenario::{Scenario, TestEnvironment};
+use crate::scenario::{Scenario, Schedule, TestEnvironment};
 use crate::summary::TestCounts;
 use crate::test_image::TestRelease;
 use crate::timeout;
@@ -170,7 +170,9 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
     };
     let folder = lab.folder.join(format!("{}-{}", slugify(name), job.seed));
     let (labs, env_folder) = (Arc::clone(labs), folder.clone());
-    let result = timeout::run_with_timeout(SCENARIO_TIMEOUT, &folder.to_string_lossy(), move || {
+    // A minor upgrade there, back and there again restarts control planes fifteen times.
+    let limit = SCENARIO_TIMEOUT * if job.scenario.schedule == Schedule::LongRunsOnly { 4 } else { 1 };
+    let result = timeout::run_with_timeout(limit, &folder.to_string_lossy(), move || {
         let (lab, backend) = select_backend(&labs, job.scenario)?;
         let mut env = TestEnvironment::new(lab, backend, job.scenario.requirements, env_folder, job.seed)?;
         env.joining_lab = job
@@ -193,7 +195,8 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
             let backend_option =
                 if lab.backends.len() == 1 { format!("--backend {} ", backend.name()) } else { String::new() };
             println!(
-                "[FAIL] {seconds:>4} s  {name}\n       {}\n       Logs: {kept}\n       To repeat it: ./qemu-tests/run {backend_option}--only '{name}' --seed {}",
+                "[FAIL] {seconds:>4} s  {name}\n       {}\n       Logs: {kept}\n       To repeat it: \
+                 ./qemu-tests/run {backend_option}--only '{name}' --seed {}",
                 format!("{error:#}").replace('\n', "\n       "),
                 job.seed
             );

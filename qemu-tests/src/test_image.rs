@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::components::{ComponentSource, build_separate_kubernetes, collect_components};
-use image_builder::image::{self, OsImage, Platform};
+use image_builder::image::{self, ImageOptions, OsImage, Platform};
 use image_builder::kubeboot_binary::build_kubeboot;
 use image_builder::progress::Progress;
 use image_builder::release::ReleaseInputs;
@@ -93,7 +93,13 @@ pub fn build_test_image(cache: &Cache, release: TestRelease, image: Option<PathB
         }
         None => {
             let platform = if release == TestRelease::BareMetal { Platform::Metal } else { Platform::Vm };
-            image::build_image_with_release(cache, &tools, &inputs, platform, false, &mut progress)?
+            image::build_image_with_release(
+                cache,
+                &tools,
+                &inputs,
+                &ImageOptions { platform, ..ImageOptions::default() },
+                &mut progress,
+            )?
         }
     };
     let components = collect_components(cache, &inputs.source)?;

@@ -7,11 +7,12 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
+use model::release::manifest::OsImageInfo;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
 use crate::kubeboot_binary::build_kubeboot;
 use crate::progress::Progress;
-use crate::release::{ReleaseInputs, build_release};
+use crate::release::{OS_LEVELS, ReleaseInputs, build_release};
 use crate::signing_keys::SigningKeyStore;
 use crate::tools_tree::ToolsTree;
 use crate::{command, debian_mirrors, pe};
@@ -30,13 +31,36 @@ pub enum Platform {
     Metal,
 }
 
-/// The inputs of an image.
+/// What can be chosen about an image, apart from its release.
 #[derive(Debug, Clone)]
-pub struct ImageInputs {
+pub struct ImageOptions {
     /// The kind of machine that the image is for.
     pub platform: Platform,
     /// Adds a shell on the serial console and an ssh server.
     pub debug: bool,
+    /// A machine upgrades only to an image with a higher version than its own.
+    pub version: u32,
+    /// Added to the kernel command line.
+    pub kernel_parameters: Vec<String>,
+}
+
+impl Default for ImageOptions {
+    fn default() -> Self {
+        Self { platform: Platform::Vm, debug: false, version: 1, kernel_parameters: Vec::new() }
+    }
+}
+
+impl ImageOptions {
+    pub(crate) fn describe_image(&self) -> OsImageInfo {
+        let platform = list_mkosi_profiles(self)[0].to_owned();
+        OsImageInfo { level: OS_LEVELS.max, version: self.version, platform, shell: self.debug, keys: Vec::new() }
+    }
+}
+
+/// The inputs of an image.
+#[derive(Debug, Clone)]
+pub struct ImageInputs {
+    pub options: ImageOptions,
     /// The kubeboot program. It is statically linked, because it also runs in the initrd.
     pub kubeboot: PathBuf,
     /// The factory release.
@@ -70,6 +94,12 @@ impl OsImage {
         self.folder.join("vmlinuz")
     }
 
+    /// The unified kernel image that the disk has on its ESP.
+    #[must_use]
+    pub fn unified_kernel(&self) -> PathBuf {
+        self.folder.join("kernel.efi")
+    }
+
     /// The initrd, for a boot without firmware.
     #[must_use]
     pub fn initrd(&self) -> PathBuf {
@@ -98,9 +128,9 @@ impl OsImage {
 /// mkosi failed (the error quotes its last lines), or the compressed image is too large.
 pub fn build_image(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs) -> Result<OsImage> {
     let repository = crate::find_repository_root();
-    let key = CacheKey::builder("image 1")
+    let key = CacheKey::builder("image 2")
         .input("tools", tools.cache_key().as_str())
-        .input("profiles", list_mkosi_profiles(inputs).join(","))
+        .input("options", format!("{:?}", inputs.options))
         .files("mkosi", &repository.join("image/mkosi"))?
         .files("units", &repository.join("units"))?
         .files("kubeboot", &inputs.kubeboot)?
@@ -120,15 +150,13 @@ pub fn build_image_with_release(
     cache: &Cache,
     tools: &ToolsTree,
     release_inputs: &ReleaseInputs,
-    platform: Platform,
-    debug: bool,
+    options: &ImageOptions,
     progress: &mut Progress,
 ) -> Result<OsImage> {
     let release = build_release(cache, release_inputs)?;
     progress.finish_step(&format!("release {}", release.manifest.version));
     let image_inputs = ImageInputs {
-        platform,
-        debug,
+        options: options.clone(),
         kubeboot: build_kubeboot(cache)?,
         release: release.path,
         release_keys: SigningKeyStore::open(cache)?.public_keys()?,
@@ -172,16 +200,16 @@ fn compress_disk(tools: &ToolsTree, disk: &Path, target: &mut impl io::Write) ->
     Ok(bytes)
 }
 
-fn list_mkosi_profiles(inputs: &ImageInputs) -> Vec<&'static str> {
-    let platform = match inputs.platform {
+fn list_mkosi_profiles(options: &ImageOptions) -> Vec<&'static str> {
+    let platform = match options.platform {
         Platform::Vm => "vm",
         Platform::Metal => "metal",
     };
-    if inputs.debug { vec![platform, "debug"] } else { vec![platform] }
+    if options.debug { vec![platform, "debug"] } else { vec![platform] }
 }
 
 fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Path) -> Result<()> {
-    let profiles = list_mkosi_profiles(inputs);
+    let profiles = list_mkosi_profiles(&inputs.options);
     let work = cache.root().join("mkosi").join(profiles.join("-"));
     // Two runs with the same profiles must not use mkosi's cache at the same time.
     fs::create_dir_all(&work).with_context(|| format!("Cannot create {}", work.display()))?;
@@ -208,6 +236,8 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     // than size.
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_EROFS", "-zlz4hc,4 -C65536 -Efragments,dedupe");
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_VFAT", "-n ESP");
+    mkosi.arg(format!("--image-version={}", inputs.options.version));
+    mkosi.args(inputs.options.kernel_parameters.iter().map(|parameter| format!("--kernel-command-line={parameter}")));
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
     collect_mkosi_output(&output, folder)?;
@@ -222,6 +252,7 @@ fn collect_mkosi_output(output: &Path, folder: &Path) -> Result<()> {
     }
     let uki = output.join("kubeboot.efi");
     let program = fs::read(&uki).with_context(|| format!("Cannot read {}", uki.display()))?;
+    fs::rename(&uki, folder.join("kernel.efi")).with_context(|| format!("Cannot rename {}", uki.display()))?;
     let section =
         pe::find_section(&program, ".cmdline").with_context(|| format!("{} has no .cmdline", uki.display()))?;
     let command_line = String::from_utf8_lossy(section);
@@ -255,6 +286,8 @@ fn prepare_mkosi_project(project: &Path, inputs: &ImageInputs) -> Result<()> {
     install_file(&inputs.kubeboot, &root.join("usr/bin/kubeboot"), 0o755)?;
     install_file(&inputs.kubeboot, &initrd.join("usr/bin/kubeboot"), 0o755)?;
     install_file(&inputs.release, &root.join("usr/lib/kubeboot/factory.release"), 0o644)?;
+    let description = toml::to_string(&inputs.options.describe_image())?;
+    fs::write(root.join("usr/lib/kubeboot/os.toml"), description).context("Cannot write os.toml")?;
     let keys = root.join("usr/lib/kubeboot/release-keys");
     fs::write(&keys, &inputs.release_keys).with_context(|| format!("Cannot write {}", keys.display()))?;
     if let Some(mirrors) = debian_mirrors::read_host_mirrors()? {

@@ -13,9 +13,9 @@ use clap::{Args, Parser, Subcommand};
 use image_builder::boot;
 use image_builder::cache::Cache;
 use image_builder::components::{ComponentSource, collect_components};
-use image_builder::image::{self, OsImage, Platform};
+use image_builder::image::{self, ImageOptions, OsImage, Platform};
 use image_builder::progress::Progress;
-use image_builder::release::{ReleaseInputs, build_release, render_size_table};
+use image_builder::release::{ReleaseInputs, build_release, pack_os_image, render_size_table, write_channel_index};
 use image_builder::signing_keys::SigningKeyName;
 use image_builder::tools_tree::{self, ToolsTree};
 use model::release::ReleaseVersion;
@@ -36,6 +36,17 @@ enum Command {
     Components(SourceArgs),
     /// Build a signed release file, unless it is in the cache
     Release(ReleaseArgs),
+    /// Sign an index of the releases and OS images in a folder, which a web server can then offer as a channel
+    #[command(after_help = "Example:\n  cargo run -p image-builder -- channel www/kubeboot")]
+    Channel {
+        folder: PathBuf,
+        /// Time after which clusters refuse the index [default: when the last of its files expires]
+        #[arg(long, value_name = "YYYY-MM-DDTHH:MM:SSZ")]
+        expires: Option<Timestamp>,
+        /// Development key that signs the index
+        #[arg(long, value_enum, default_value = "a")]
+        key: SigningKeyName,
+    },
     /// Create the tools tree (mkosi, QEMU), unless it is in the cache
     Tools,
     /// Build the disk image, unless it is in the cache
@@ -43,6 +54,7 @@ enum Command {
         image/build                                               the image for virtual machines, in the cache\n  \
         image/build --platform metal --output kubeboot.raw        for bare metal, as a file to write to a disk\n  \
         image/build --format zst --output kubeboot.raw.zst        to offer for download\n  \
+        image/build --os-version 2 --format upgrade --output os-2.release    for kubeboot upgrade\n  \
         image/build --profile debug --format qcow2 --output k.qcow2")]
     Image(BuildArgs),
     /// Boot the disk image and wait until its node is Ready
@@ -66,7 +78,7 @@ struct SourceArgs {
     verify_reproducible: bool,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 struct ReleaseArgs {
     #[command(flatten)]
     source: SourceArgs,
@@ -79,7 +91,7 @@ struct ReleaseArgs {
     /// Lowest release that can be upgraded to this one [default: the first one of the previous minor version]
     #[arg(long, value_name = "VERSION")]
     upgradable_from: Option<ReleaseVersion>,
-    /// Lowest release that may follow this one as a factory release [default: the first one of its minor version]
+    /// Lowest release that may run on the data of this one [default: the first one of its minor version]
     #[arg(long, value_name = "VERSION")]
     lowest_allowed: Option<ReleaseVersion>,
     /// Machines must reboot to swap to this release, or away from it
@@ -101,6 +113,9 @@ struct ImageArgs {
     /// `debug` adds a shell on the serial console and an ssh server
     #[arg(long, value_enum, value_name = "NAME")]
     profile: Option<Profile>,
+    /// Version of the OS image. A machine upgrades only to a higher one
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    os_version: u32,
     #[command(flatten)]
     release: ReleaseArgs,
 }
@@ -118,7 +133,8 @@ struct BuildArgs {
     #[arg(long, value_enum, default_value = "raw")]
     format: Format,
     /// Where to write a copy of the image; without it, the path of the raw image in the cache is printed
-    #[arg(long, value_name = "FILE", required_if_eq_any([("format", "qcow2"), ("format", "zst")]))]
+    #[arg(long, value_name = "FILE")]
+    #[arg(required_if_eq_any([("format", "qcow2"), ("format", "zst"), ("format", "upgrade")]))]
     output: Option<PathBuf>,
 }
 
@@ -128,6 +144,8 @@ enum Format {
     Qcow2,
     /// Raw, compressed with zstd
     Zst,
+    /// Signed, for `kubeboot upgrade`
+    Upgrade,
 }
 
 #[derive(Debug, Args)]
@@ -136,6 +154,13 @@ struct BootArgs {
     image: ImageArgs,
     #[command(flatten)]
     options: boot::BootOptions,
+}
+
+impl ImageArgs {
+    fn to_options(&self) -> ImageOptions {
+        let debug = self.profile == Some(Profile::Debug);
+        ImageOptions { platform: self.platform, debug, version: self.os_version, kernel_parameters: Vec::new() }
+    }
 }
 
 impl From<SourceArgs> for ComponentSource {
@@ -168,6 +193,7 @@ impl From<ReleaseArgs> for ReleaseInputs {
             lowest_allowed,
             needs_reboot,
             revoked_keys,
+            removed_apis: Vec::new(),
             signing_key,
         }
     }
@@ -201,14 +227,23 @@ fn run_command(command: Command) -> Result<()> {
             print!("{}", render_size_table(&release)?);
             println!("{}", release.path.display());
         }
+        Command::Channel { folder, expires, key } => {
+            for entry in write_channel_index(&cache, &folder, key, expires)?.files {
+                println!("{}\t{}", entry.version, entry.name);
+            }
+        }
         Command::Tools => println!("{}", ToolsTree::ensure(&cache)?.root().display()),
         Command::Image(args) => {
-            let (tools, image) = build_image(&cache, args.image, &mut progress)?;
+            let (tools, image) = build_image(&cache, &args.image, &mut progress)?;
             let path = match args.output {
                 None => image.disk(),
                 Some(output) => {
                     match args.format {
                         Format::Zst => image::export_compressed_disk(&tools, &image, &output)?,
+                        Format::Upgrade => {
+                            let options = args.image.to_options();
+                            pack_os_image(&cache, &tools, &image, &args.image.release.into(), &options, &output)?;
+                        }
                         format => image::export_disk(&tools, &image, format == Format::Qcow2, &output)?,
                     }
                     progress.finish_step("copy of the disk image");
@@ -221,7 +256,7 @@ fn run_command(command: Command) -> Result<()> {
             // Check the parameters first: building can take half an hour.
             boot::validate_parameters(&args.options.parameters)?;
             let source = args.image.release.source.clone().into();
-            let (tools, image) = build_image(&cache, args.image, &mut progress)?;
+            let (tools, image) = build_image(&cache, &args.image, &mut progress)?;
             // The release has a kubectl, for machines that have none.
             let kubectl = collect_components(&cache, &source)?.files.remove("bin/kubectl");
             boot::boot_machine(&cache, &tools, &image, &args.options, kubectl.as_deref(), progress)?;
@@ -230,10 +265,10 @@ fn run_command(command: Command) -> Result<()> {
     Ok(())
 }
 
-fn build_image(cache: &Cache, args: ImageArgs, progress: &mut Progress) -> Result<(ToolsTree, OsImage)> {
+fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Result<(ToolsTree, OsImage)> {
     let tools = ToolsTree::ensure(cache)?;
     progress.finish_step("tools tree");
-    let debug = args.profile == Some(Profile::Debug);
-    let image = image::build_image_with_release(cache, &tools, &args.release.into(), args.platform, debug, progress)?;
+    let image =
+        image::build_image_with_release(cache, &tools, &args.release.clone().into(), &args.to_options(), progress)?;
     Ok((tools, image))
 }

@@ -131,9 +131,10 @@ fn units_start_programs_only_from_the_image_or_the_release() {
             for value in values.iter().filter(|_| key.starts_with("Exec")) {
                 // A `-` before the program means that its failure is ignored (systemd.service(5)).
                 let program = value.strip_prefix('-').unwrap_or(value);
-                let allowed = ["/usr/bin/", "/usr/sbin/nft ", "/run/kubeboot/slot/bin/"]
-                    .iter()
-                    .any(|prefix| program.starts_with(prefix));
+                let allowed =
+                    ["/usr/bin/", "/usr/sbin/nft ", "/run/kubeboot/slot/bin/", "/run/kubeboot/kubelet-slot/bin/"]
+                        .iter()
+                        .any(|prefix| program.starts_with(prefix));
                 assert!(allowed && !value.contains("sh -c"), "{}: {key}={value}", unit.display());
             }
         }

@@ -1,9 +1,13 @@
 #![no_main]
-//! Fuzzes the trailer, manifest, signature and key file of a release, and the slot table.
+//! Fuzzes the trailer, manifest, signature and key file of a release, the slot table, and the cluster's upgrade object.
 //! The first byte selects the parser.
 
 use std::io::Cursor;
 
+use model::cluster_upgrade::config::{CONFIG_KEYS, UpgradeConfig};
+use model::cluster_upgrade::controller::advance_rollout;
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::report::ClusterNode;
 use model::release::{ReleaseKeys, ReleaseManifest, Trailer, read_release};
 
 /// A public key whose secret key nobody has.
@@ -28,6 +32,15 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
             let _ = Trailer::parse(data, 1 << 40);
             let _ = model::release::ReleaseTail { offset: 4096, bytes: data.to_vec() }.parse_unverified_manifest();
             let _ = model::slots::parse_slots(data);
+            let _ = model::upgrade::os_image::BootEntry::parse(&text);
+            for (key, _) in CONFIG_KEYS {
+                let config = UpgradeConfig::parse(&[(key.to_owned(), text.to_string())].into());
+                let _ = config.map(|config| config.is_window_open(data.len() as u64 * 3600));
+            }
+            if let Ok(json) = text.parse() {
+                let nodes = [ClusterNode::from_json(&json)];
+                advance_rollout(&mut UpgradeObject::from_config_map(&json).unwrap_or_default(), &nodes, 0);
+            }
         }
     }
 });

@@ -87,6 +87,7 @@ fn bootstrap_cluster(root: &SystemRoot) {
         cluster_id: &cluster.id,
         mtu: 1500,
         has_host_ca_certs: true,
+        emulated_version: None,
         startup_file_digests: BTreeMap::from_iter(digest_startup_files(root)),
     };
     write_rendered_files(root, &context, &kubernetes::render_boot_files(&context)).expect("the files of a boot");

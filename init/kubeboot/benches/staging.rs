@@ -24,7 +24,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         let root = SystemRoot::at(folder.path());
         fs::create_dir_all(root.path(model::paths::RELEASES))?;
         let start = Instant::now();
-        IncomingRelease::open(&mut fs::File::open(release)?, &keys)?.copy_to_disk(&root, &mut |_, _| Ok(()))?;
+        IncomingRelease::open(&mut fs::File::open(release)?, &keys)?.copy_to_disk(
+            &root,
+            &Default::default(),
+            &mut |_, _| Ok(()),
+        )?;
         let staging = start.elapsed();
         let output = Command::new("sh")
             .args(["-c", "cp \"$0\" copy && sha256sum copy", release])

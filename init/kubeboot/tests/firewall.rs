@@ -76,6 +76,7 @@ fn render_rules(network: NetworkSettings) -> String {
     let settings = Settings { network, ..Settings::default() };
     let node = NodeIdentity { name: "one".into(), address: [192, 0, 2, 10].into(), machine_id: "0".repeat(32) };
     let policy = RenderContext {
+        emulated_version: None,
         settings: &settings,
         node: &node,
         cluster_id: "00112233445566778899aabbccddeeff",

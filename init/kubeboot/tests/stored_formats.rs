@@ -8,6 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::certificates::statement::NodeStatement;
 use model::cluster_records::objects::{self, BootstrapTokens, NodeObject, TokenObject};
+use model::cluster_upgrade::UpgradeState;
+use model::cluster_upgrade::report::NodeReport;
 use model::etcd::Membership;
 use model::kubernetes::addons::inventory;
 use model::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
@@ -34,12 +36,13 @@ const WITHOUT_SAMPLE: [(&str, &[&str]); 4] = [
             "restored-etcd",
         ],
     ),
-    ("a marker or a number", &["was-ready", "reset", "cordoned", "boots"]),
+    ("a marker or a number", &["was-ready", "was-restored", "reset", "cordoned", "boots"]),
     ("a public format with tests of its own", &["seed", "releases"]),
     ("a copy", &["slots-copy.json"]),
 ];
 /// Objects whose keys are data, not fields.
-const MAPS: [&str; 6] = ["origins", "labels", "mirrors", "initial-cluster", "slots", "verdicts"];
+const MAPS: [&str; 9] =
+    ["components", "leases", "overridden", "origins", "labels", "mirrors", "initial-cluster", "slots", "verdicts"];
 
 fn load_samples() -> serde_json::Map<String, Value> {
     serde_json::from_str(include_str!("stored_formats.json")).unwrap()
@@ -57,6 +60,8 @@ fn rewrite(name: &str, sample: &Value) -> Value {
         "etcd.json" => parse(Membership::parse(&bytes).unwrap().to_json()),
         "bootstrap-tokens.json" => parse(BootstrapTokens::deserialize(sample).unwrap().to_json()),
         "slots.json" => json!(Slots::deserialize(sample).unwrap()),
+        "upgrade" => json!(UpgradeState::deserialize(sample).unwrap()),
+        "node-report" => json!(NodeReport::deserialize(sample).unwrap()),
         "mesh.key" => encode(&disk_format::encode_key(&disk_format::decode_key(&bytes).unwrap())),
         "mesh/generation" => {
             encode(disk_format::encode_generation(disk_format::decode_generation(&bytes).unwrap()).as_bytes())

@@ -5,6 +5,7 @@
 pub mod archive;
 pub mod certificates;
 pub mod cluster_records;
+pub mod cluster_upgrade;
 pub mod codec;
 pub mod console_text;
 pub mod disk;

@@ -47,7 +47,9 @@ pub const CORDON_MARKER: &str = "/var/lib/kubeboot/cordoned";
 pub const ETCD_SNAPSHOTS: &str = "/var/lib/kubeboot/snapshots";
 /// A data directory that was restored from a snapshot. The next boot gives it to etcd.
 pub const RESTORED_ETCD_DATA: &str = "/var/lib/kubeboot/restored-etcd";
-/// Releases on `/var`, content-addressed: `<digest>.release`.
+/// Marks that etcd was restored, so the cluster's upgrade object describes the past and must not be followed.
+pub const RESTORE_MARKER: &str = "/var/lib/kubeboot/was-restored";
+/// Releases and OS images on `/var`, content-addressed: `<digest>.release`.
 pub const RELEASES: &str = "/var/lib/kubeboot/releases";
 /// Number of boots. This is the only file that a boot of a finished machine writes; its agent writes in
 /// [`MESH_STATE`].
@@ -108,6 +110,9 @@ pub const SHUTDOWN_MARKER: &str = "/run/kubeboot/shutting-down";
 pub const UPLINK_MTU: &str = "/run/kubeboot/mtu";
 /// A symbolic link to the active release in [`MOUNTED_RELEASES`]. One rename swaps all programs.
 pub const RELEASE_MOUNT: &str = "/run/kubeboot/slot";
+/// A symbolic link to the release of the kubelet and kube-proxy. It differs from [`RELEASE_MOUNT`] only during a minor
+/// upgrade.
+pub const KUBELET_RELEASE_MOUNT: &str = "/run/kubeboot/kubelet-slot";
 /// Which release is active, and why. JSON.
 pub const ACTIVE_RELEASE: &str = "/run/kubeboot/active-release.json";
 /// Configuration of the node's services (containerd, kubelet, kube-proxy, flannel, CNI), rendered at each boot.

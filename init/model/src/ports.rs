@@ -6,3 +6,5 @@ pub const ENROLMENT: u16 = 7440;
 pub const MESH_STREAMS: u16 = ENROLMENT + 1;
 /// UDP: discovery of control planes on the local network.
 pub const DISCOVERY: u16 = 7442;
+/// TCP: nodes pass releases and OS images on to each other.
+pub const DISTRIBUTION: u16 = 7442;

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use image_builder::command::{capture_output, run_command};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
@@ -51,14 +51,20 @@ impl TestNetwork {
     /// # Errors
     /// The namespace can't be entered.
     pub fn listen(&self) -> Result<TcpListener> {
-        let path = format!("/run/netns/{}", self.namespace);
-        let namespace = File::open(&path).with_context(|| format!("can't open {path}"))?;
-        // Only this thread enters the namespace. Its socket stays in there.
-        let bind = move || -> Result<TcpListener> {
-            setns(namespace, CloneFlags::CLONE_NEWNET).context("can't enter a test's network")?;
-            TcpListener::bind((GATEWAY_ADDRESS, 0)).context("can't open a port")
-        };
-        std::thread::spawn(bind).join().map_err(|_| anyhow!("the thread that enters a test's network panicked"))?
+        self.run_inside(|| TcpListener::bind((GATEWAY_ADDRESS, 0)))?.context("can't open a port")
+    }
+
+    /// Runs `work` while this thread is in the namespace. Threads and processes that it starts stay in there.
+    ///
+    /// # Errors
+    /// The namespace can't be entered or left.
+    pub fn run_inside<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
+        let (outside, inside) =
+            (File::open("/proc/thread-self/ns/net")?, File::open(format!("/run/netns/{}", self.namespace))?);
+        setns(inside, CloneFlags::CLONE_NEWNET).context("can't enter a test's network")?;
+        let result = work();
+        setns(outside, CloneFlags::CLONE_NEWNET).context("can't leave a test's network")?;
+        Ok(result)
     }
 
     /// Returns the IP address of the machine with this index.

@@ -3,7 +3,7 @@
 
 use std::io::Write;
 use std::net::TcpListener;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
@@ -74,7 +74,7 @@ impl Backend for Uml {
         // The kernel kills the machine when this process ends, for whatever reason.
         let mut command = Command::new("setpriv");
         command
-            .args(["--pdeathsig", "KILL", "taskset", "--cpu-list", &processor.number().to_string()])
+            .args(["--pdeathsig", "KILL", "setsid", "taskset", "--cpu-list", &processor.number().to_string()])
             .args(["ip", "netns", "exec", network.namespace()])
             .arg(&self.kernel)
             .args(self.kernel_arguments(spec)?);
@@ -90,8 +90,9 @@ impl Backend for Uml {
         if shm.is_dir() {
             command.env("TMPDIR", shm);
         }
-        // The guest's processes are processes of the host. A process group of their own allows killing them together.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        // The guest's processes are processes of the host. Their own session allows killing them together, and
+        // makes the host schedule them as one (autogroup). Otherwise a machine loses its processor at each system call.
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = command.spawn().with_context(|| format!("can't start {}", self.kernel.display()))?;
         let (stdin, stdout, stderr) = (process.stdin.take(), process.stdout.take(), process.stderr.take());
         let (Some(keyboard), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
@@ -256,7 +257,8 @@ mod tests {
         for part in [
             "mem=2048M initrd=/initrd",
             "ubd0=/f/disk ubd1r=/f/seed",
-            "roothash=ab console=ttyS0 root=/dev/mapper/root ip=10.77.0.10::10.77.0.1:255.255.255.0::vec0:off:10.77.0.1",
+            "roothash=ab console=ttyS0 root=/dev/mapper/root \
+             ip=10.77.0.10::10.77.0.1:255.255.255.0::vec0:off:10.77.0.1",
             "systemd.set_credential_binary=kubeboot.role:aW5pdA== kubeboot.role=init",
         ] {
             assert!(arguments.contains(part), "{part} in {arguments}");

@@ -216,7 +216,7 @@ fn build_erofs_image(tree: &ReleaseTree, path: &Path, created: Timestamp, compre
 }
 
 /// Pads an image to whole blocks and computes its hash tree.
-fn pad_and_hash_image(image_path: PathBuf, sha256: Digest) -> Result<UnsignedRelease> {
+pub fn pad_and_hash_image(image_path: PathBuf, sha256: Digest) -> Result<UnsignedRelease> {
     let context = || format!("Cannot pad {}", image_path.display());
     let mut file = File::options().read(true).write(true).open(&image_path).with_context(context)?;
     let length = file.metadata().with_context(context)?.size();
@@ -290,6 +290,8 @@ mod tests {
         ReleaseManifest {
             needs_reboot: false,
             revoked_keys: Vec::new(),
+            removed_apis: Vec::new(),
+            os_image: None,
             format: FORMAT,
             kubernetes: "1.37.2".into(),
             build: 1,

@@ -2,6 +2,8 @@
 //! format.
 
 mod assemble;
+mod channel;
+mod os_image;
 mod pause;
 mod size_table;
 
@@ -11,10 +13,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use assemble::{ReleaseTree, UnsignedRelease};
+pub use channel::write_channel_index;
 use model::release::manifest::{ErofsImage, FORMAT, OsLevelRange, ReleaseManifest, VerityParameters};
 use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
 use model::release::{ReleaseVersion, verity};
+pub use os_image::pack_os_image;
 pub use pause::build_pause;
 pub use size_table::render_size_table;
 
@@ -25,7 +29,9 @@ use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 
 /// The OS interface levels that releases of this source tree run on. A change to `image/mkosi` raises them if it
 /// would affect an older release.
-pub const OS_LEVELS: OsLevelRange = OsLevelRange { min: 2, max: 2 };
+pub const OS_LEVELS: OsLevelRange = OsLevelRange { min: 3, max: 3 };
+/// The APIs that each minor version of Kubernetes removes, from its release notes.
+const REMOVED_APIS: [(&str, &str); 1] = [("1.37", "scheduling.k8s.io/v1alpha2")];
 
 /// How long after the date of its sources a release expires by default. Machines do not stage an expired release.
 const DEFAULT_LIFETIME_DAYS: u32 = 365;
@@ -54,6 +60,8 @@ pub struct ReleaseInputs {
     pub needs_reboot: bool,
     /// The signing keys that the release revokes.
     pub revoked_keys: Vec<KeyId>,
+    /// Further APIs, as `GROUP/VERSION`, of which a cluster must have no objects.
+    pub removed_apis: Vec<String>,
     /// The key that signs the release.
     pub signing_key: SigningKeyName,
 }
@@ -68,6 +76,7 @@ impl Default for ReleaseInputs {
             lowest_allowed: None,
             needs_reboot: false,
             revoked_keys: Vec::new(),
+            removed_apis: Vec::new(),
             signing_key: SigningKeyName::A,
         }
     }
@@ -112,8 +121,8 @@ pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
     Ok(Release { path, manifest, file_sizes: tree.file_sizes()? })
 }
 
-/// Builds a release for a test at `path`, in seconds instead of a minute. `change_files` gets the source of each file by
-/// its path in the release, adds `bin/kubeboot`, and may replace programs with broken ones.
+/// Builds a release for a test at `path`, in seconds instead of a minute. `change_files` gets the source of each file
+/// by its path in the release, adds `bin/kubeboot`, and may replace programs with broken ones.
 ///
 /// # Errors
 /// As for [`build_release`].
@@ -188,11 +197,12 @@ fn compute_cache_key(
         lowest_allowed,
         needs_reboot,
         revoked_keys,
+        removed_apis,
         signing_key: signer,
     } = inputs;
     let mut key = CacheKey::builder("release 1")
         .input("inputs", format!("{build} {expires:?} {upgradable_from:?} {lowest_allowed:?} {signer:?} {OS_LEVELS:?}"))
-        .input("upgrade", format!("{needs_reboot} {revoked_keys:?}"))
+        .input("upgrade", format!("{needs_reboot} {revoked_keys:?} {removed_apis:?} {REMOVED_APIS:?}"))
         .input("kubernetes", format!("{:?}", components.kubernetes))
         .input("versions", format!("{:?}", components.versions))
         .input("keys", keys.public_keys()?)
@@ -215,6 +225,7 @@ fn build_manifest(
     let kubernetes = &components.kubernetes;
     let version: ReleaseVersion = format!("{}-{}", kubernetes.version, inputs.build).parse()?;
     let first_release = |minor| ReleaseVersion { minor, patch: 0, build: 0, ..version };
+    let removed = REMOVED_APIS.iter().filter(|(minor, _)| *minor == version.format_minor());
     let created = kubernetes.released;
     let manifest = ReleaseManifest {
         format: FORMAT,
@@ -239,6 +250,8 @@ fn build_manifest(
         components: components.versions.clone(),
         needs_reboot: inputs.needs_reboot,
         revoked_keys: inputs.revoked_keys.clone(),
+        removed_apis: removed.map(|(_, api)| api.to_string()).chain(inputs.removed_apis.clone()).collect(),
+        os_image: None,
     };
     // Finds contradictions between the inputs before the manifest is signed.
     let bytes = manifest.to_bytes().context("Cannot write the manifest")?;

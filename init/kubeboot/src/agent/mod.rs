@@ -1,13 +1,14 @@
 //! `kubeboot agent`: keeps the cluster's objects and the node's certificates in their desired state while the node
 //! runs.
 //!
-//! The agent has one loop in one thread, which runs the tasks of `schedule`. A task runs when `watches` reports a change
-//! of its objects, or when its interval has passed. A task that fails is retried with backoff. The mesh, discovery and
-//! the server for admins and joining machines have threads of their own.
+//! The agent has one loop in one thread, which runs the tasks of `schedule`. A task runs when `watches` reports a
+//! change of its objects, or when its interval has passed. A task that fails is retried with backoff. The mesh,
+//! discovery, the cluster's upgrade and the server for admins and joining machines have threads of their own.
 
 mod admin_server;
 pub mod balancer;
 mod clock_watch;
+mod cluster_upgrade;
 mod endpoints;
 mod schedule;
 mod startup;
@@ -18,14 +19,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clock_watch::ClockWatch;
+use model::cluster_upgrade::report::has_older_control_plane;
 use model::console_text::LastMessage;
 use model::exit::Exit;
 use model::kubernetes::addons;
 use model::timeline::{EventKind, StepOutcome};
+use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use schedule::{AgentTask, Schedule};
 use tracing::{debug, error, info, warn};
 
 use crate::boot::health;
+use crate::host::cluster_upgrade::store::list_nodes;
 use crate::host::discovery::service::DuplicateClusterWarning;
 use crate::host::enrolment::control_plane::EnrolmentServer;
 use crate::host::enrolment::store::RenewableApiClient;
@@ -34,8 +38,7 @@ use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::kubernetes::reconcile;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::mesh::controller::MeshController;
-use crate::host::node::ThisNode;
-use crate::host::node::renewal;
+use crate::host::node::{ThisNode, renewal};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, systemd, wait};
 
@@ -132,6 +135,8 @@ impl<'a> Agent<'a> {
     fn run_loop(&mut self, mut watch: ClockWatch, events: &mut EventWriter) -> Result<Infallible, HostError> {
         let changes = watches::start_watches(&self.api_client, self.this_node.is_control_plane())
             .context("start a thread for a watch")?;
+        cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client)
+            .context("start a thread for upgrades")?;
         self.schedule.set_next_run(AgentTask::Renewals, clock::monotonic() + FIRST_RENEWAL_DELAY);
         let (mut last_warning, mut logged_error) = (LastMessage::default(), LastMessage::default());
         loop {
@@ -191,6 +196,8 @@ impl<'a> Agent<'a> {
     /// Runs a task. Returns false if it is not possible yet.
     fn run_task(&mut self, task: AgentTask, events: &mut EventWriter) -> Result<bool, HostError> {
         match task {
+            AgentTask::AddOns if self.this_node.release.emulated_version.is_some() => Ok(true),
+            AgentTask::AddOns | AgentTask::AdmissionPolicies if self.is_left_to_older_release(task)? => Ok(true),
             AgentTask::AddOns => self.reconcile_add_ons(events).map_err(HostError::from),
             AgentTask::NodeCount => {
                 if reconcile::count_nodes_up_to_two(&self.api())? != self.node_count {
@@ -219,6 +226,16 @@ impl<'a> Agent<'a> {
                 Ok(true)
             }
         }
+    }
+
+    /// While releases are mixed, only the oldest one applies its objects, so that they don't flap. Policies protect the
+    /// cluster, so they don't wait for a control plane that is away.
+    fn is_left_to_older_release(&self, task: AgentTask) -> Result<bool, HostError> {
+        let ThisNode { node, release, .. } = &self.this_node;
+        let mut control_planes = list_nodes(&self.api(), CONTROL_PLANE_LABEL)?;
+        control_planes.retain(|other| other.is_ready || task == AgentTask::AddOns);
+        let version = release.version.parse().map_err(HostError::unexpected)?;
+        Ok(has_older_control_plane(&control_planes, &node.name, (version, release.digest)))
     }
 
     /// Prepares everything that enrolment needs, then admits machines to the cluster. Later runs restore what is

@@ -47,8 +47,15 @@ fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, DependentTasks)> {
 
 /// Starts a thread for each watch of this node. Returns the queue in which they name the tasks to run.
 pub fn start_watches(api: &Arc<RenewableApiClient>, is_control_plane: bool) -> io::Result<Receiver<DependentTasks>> {
+    watch_targets(api, list_watches(is_control_plane))
+}
+
+pub fn watch_targets(
+    api: &Arc<RenewableApiClient>,
+    targets: Vec<(WatchTarget, DependentTasks)>,
+) -> io::Result<Receiver<DependentTasks>> {
     let (sender, changes) = sync_channel(MAX_QUEUED_CHANGES);
-    for (target, tasks) in list_watches(is_control_plane) {
+    for (target, tasks) in targets {
         let (api, sender) = (api.clone(), sender.clone());
         runtime::spawn_thread("watch", move || keep_watching(&api, &target, tasks, &sender))?;
     }

@@ -29,7 +29,7 @@ use crate::host::error::HostError;
 use crate::host::kubernetes::etcd;
 use crate::host::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::host::machine::sources;
-use crate::host::node::{joined_node_files, node_files};
+use crate::host::node::{joined_node_files, node_files, read_active_release};
 use crate::host::root::SystemRoot;
 use crate::host::wait::TimeoutError;
 use crate::host::{clock, files, systemd};
@@ -330,6 +330,7 @@ impl BootContext {
             membership: etcd::read_membership(root)?,
             mtu: self.mtu,
             has_host_ca_certs: node_files::has_host_ca_certs(root),
+            emulated_version: read_active_release(root).ok().and_then(|release| release.emulated_version),
             startup_file_digests: node_files::digest_startup_files(root),
         })
     }

@@ -117,7 +117,7 @@ fn build_enrolment_client(
     credential: Credential,
     servers: Vec<ServerAddress>,
 ) -> Result<EnrolmentClient, HostError> {
-    let release = node::read_active_release(root)?.version.parse();
+    let release = node::read_active_release(root)?.effective_version();
     let release = release.map_err(HostError::unexpected)?;
     EnrolmentClient::new(root, credential, &member.spec.node, release, servers, member.own_settings.clone())
 }

@@ -41,6 +41,9 @@ enum EtcdCommand {
     Restore {
         /// The name, as shown by kubeboot etcd list
         snapshot: String,
+        /// Restore although this is the only member, and it is healthy
+        #[arg(long)]
+        discard_newer_data: bool,
     },
 }
 
@@ -52,9 +55,15 @@ pub fn run(args: &Args, target: &Target) -> Exit {
     let result = match &args.command {
         EtcdCommand::Snapshot => target.call(MaintenanceRequest::EtcdSnapshot {}).and_then(print_snapshots),
         EtcdCommand::List => target.call(MaintenanceRequest::EtcdList {}).and_then(print_snapshots),
-        EtcdCommand::Restore { snapshot } => target
-            .call(MaintenanceRequest::EtcdRestore { snapshot: snapshot.clone() })
-            .and_then(|answer: Value| print_result(args.output, &answer, AFTER_RESTORE)),
+        EtcdCommand::Restore { snapshot, discard_newer_data } => target
+            .call(MaintenanceRequest::EtcdRestore {
+                snapshot: snapshot.clone(),
+                discard_newer_data: *discard_newer_data,
+            })
+            .and_then(|answer: Value| {
+                let release = answer["release"].as_str().map(|version| format!("The machine returns to {version}.\n"));
+                print_result(args.output, &answer, &(release.unwrap_or_default() + AFTER_RESTORE))
+            }),
     };
     output::finish_command("etcd", args.output, result.map(|()| Exit::Success))
 }

@@ -94,9 +94,9 @@ enum Command {
     Reset(reset::Args),
     /// Show how long each phase of this boot took
     Timeline(timeline::Args),
-    /// Take a machine to another signed release, and back by itself if that fails
+    /// Take a machine or its cluster to another release or OS image, and back by itself if that fails
     Upgrade(upgrade::Args),
-    /// Return a machine to its previous release, or end its upgrade
+    /// Return a machine or its cluster to the previous release or OS image, or cancel its upgrade
     Rollback(rollback::Args),
     /// List, inspect and verify releases
     Release(release::Args),
@@ -152,7 +152,8 @@ fn supports_node_flag(command: &[&str]) -> bool {
     }
 }
 
-/// Returns the definition of the command line. `--node` and the flags beside it are hidden where a command rejects them.
+/// Returns the definition of the command line. `--node` and the flags beside it are hidden where a command rejects
+/// them.
 fn build_command() -> clap::Command {
     let flags = target::Target::augment_args(clap::Command::new(""));
     let flags: Vec<clap::Arg> = flags.get_arguments().map(|flag| flag.clone().hide(true)).collect();

@@ -82,7 +82,8 @@ struct RemoveArgs {
     #[arg(long)]
     without_drain: bool,
     /// How long the pods may take to move, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=MAX_DRAIN_TIMEOUT),
+    #[arg(long, value_name = "SECONDS")]
+    #[arg(default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=MAX_DRAIN_TIMEOUT),
         conflicts_with = "without_drain")]
     drain_timeout: u64,
     /// Output format
@@ -110,7 +111,8 @@ pub(super) struct DrainArgs {
     #[arg(long)]
     without_drain: bool,
     /// How long the pods may take to move before the machine stops
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, conflicts_with = "without_drain")]
+    #[arg(long, value_name = "SECONDS", value_parser = output::parse_seconds_argument)]
+    #[arg(default_value_t = 300, conflicts_with = "without_drain")]
     drain_timeout: u32,
 }
 

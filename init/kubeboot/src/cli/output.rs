@@ -39,6 +39,12 @@ impl From<RequestError> for CommandError {
     }
 }
 
+/// Parses seconds, or a number with a unit.
+pub fn parse_seconds_argument(text: &str) -> Result<u32, &'static str> {
+    let with_unit = || model::settings::parse_seconds(text)?.try_into().ok();
+    text.parse().ok().or_else(with_unit).ok_or("expected seconds, or a time such as 5m")
+}
+
 /// Parses `-o FILE`. By habit, people write `-o json`, which would put their credentials into a file of that name.
 pub fn parse_file_argument(text: &str) -> Result<PathBuf, String> {
     match text {

@@ -72,8 +72,14 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 
 fn list_releases(output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {
     let status: ReleaseStatus = target.call(MaintenanceRequest::ReleaseList {})?;
-    let ReleaseStatus { active, table, progress } = &status;
-    let heading = format!("The machine runs {} from {} ({}).\n", active.version, active.location, active.reason);
+    let ReleaseStatus { active, os_image, table, progress } = &status;
+    let heading = format!(
+        "The machine runs {} from {} ({}), on {}.\n",
+        active.version,
+        active.location,
+        active.reason,
+        os_image.version()
+    );
     print_result(output, &status, &[heading, render_slots(table, progress), render_history(table)].concat())?;
     Ok(Exit::Success)
 }
@@ -89,14 +95,21 @@ fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError>
         )
     })?;
     let mut lines = vec![
-        ("version", manifest.version.to_string()),
+        ("version", manifest.target_version().to_string()),
         ("digest", digest.to_string()),
         ("signature", "not verified: kubeboot release verify does that".to_owned()),
         ("expires", manifest.expires.to_string()),
-        ("upgrades", format!("{} or later, within one minor version", manifest.upgradable_from)),
+        ("upgrades", format!("{} or later", manifest.upgradable_from)),
         ("OS level", format!("{} to {}", manifest.os.min, manifest.os.max)),
         ("reboot", if manifest.needs_reboot { "needed" } else { "not needed" }.to_owned()),
     ];
+    lines.extend(
+        manifest
+            .os_image
+            .iter()
+            .map(|image| ("OS image", format!("for {}, with {}", image.platform, manifest.version))),
+    );
+    lines.extend(manifest.removed_apis.iter().map(|api| ("removes", api.clone())));
     lines.extend(manifest.revoked_keys.iter().map(|key| ("revokes", key.to_string())));
     lines.extend(manifest.components.iter().map(|(name, version)| (name.as_str(), version.clone())));
     let text: String = lines.iter().map(|(name, value)| format!("{name:<11} {value}\n")).collect();

@@ -1,5 +1,6 @@
-//! `kubeboot rollback`: returns a machine to its previous release, or ends its upgrade.
+//! `kubeboot rollback`: returns a machine or its cluster to the previous release, or ends its upgrade.
 
+use model::cluster_upgrade::commands::UpgradeCommand;
 use model::exit::Exit;
 use model::upgrade::status::ReleaseStatus;
 use protocol::admin::RequestError;
@@ -9,19 +10,25 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_result};
 use crate::cli::target::Target;
+use crate::cli::upgrade::cluster::steer_upgrade;
 use crate::cli::upgrade::{REBOOT_ALLOWANCE, follow_history};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  \
-    kubeboot --node 10.0.0.11 rollback --wait\n\n\
+#[command(after_help = "Examples:\n  \
+    kubeboot --node 10.0.0.11 rollback --wait\n  \
+    kubeboot --node 10.0.0.10 rollback --cluster --wait\n\n\
     The machine returns to the committed release in its other slot, or else to its factory release. It needs no\n\
     cluster for that. The release that it leaves is condemned: only upgrade --force tries it again.\n\
-    If an upgrade is waiting for its trial, the command only cancels that upgrade.")]
+    If an upgrade is waiting for its trial, the command only cancels that upgrade. If the latest upgrade brought\n\
+    an OS image, the machine reboots into the previous one.")]
 pub struct Args {
+    /// Undo the cluster's latest upgrade on every node, workers first
+    #[arg(long, conflicts_with_all = ["reboot", "force"])]
+    cluster: bool,
     /// Reboot, without a drain, instead of swapping the programs while pods run
     #[arg(long)]
     reboot: bool,
-    /// Go back further, although the latest upgrade or rollback has already gone back
+    /// Go back although the machine has already gone back, or although its cluster is upgrading
     #[arg(long)]
     force: bool,
     /// Wait until the previous release runs
@@ -33,6 +40,10 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
+    if args.cluster {
+        let result = steer_upgrade(target, Some(UpgradeCommand::RollBack), args.wait, args.output);
+        return output::finish_command("rollback", args.output, result);
+    }
     output::finish_command("rollback", args.output, roll_back_machine(args, target).map(|()| Exit::Success))
 }
 

@@ -1,14 +1,13 @@
 //! The machine that a command works on: this one, or another node that `--node` names.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use model::exit::Exit;
 use model::paths;
 use model::plan::record::ClusterRecord;
-use model::token::SECRET_LENGTH;
-use model::token::compute_fingerprint;
+use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::{AdminRequest, RequestError};
@@ -147,12 +146,17 @@ impl Target {
                 "take a name from: kubeboot members",
             ));
         };
-        Ok(Target {
+        Ok(self.redirect_to(address, &cluster))
+    }
+
+    /// Returns the target for another node, which must prove the same cluster.
+    pub fn redirect_to(&self, address: IpAddr, cluster: &ClusterRecord) -> Target {
+        Target {
             node: Some(address.to_string()),
             identity: self.identity.clone(),
             fingerprint: Some(Fingerprint(compute_fingerprint(&cluster.identity_public_key()))),
-            cluster_id: Some(cluster.id),
-        })
+            cluster_id: Some(cluster.id.clone()),
+        }
     }
 
     /// Returns the node to ask, or `None` for this machine.

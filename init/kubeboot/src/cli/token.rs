@@ -5,7 +5,6 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use model::certificates::DAY;
 use model::cluster_records::objects::{format_role, format_time};
 use model::cluster_records::{TokenOrigin, TokenRecord};
 use model::console_text::ColorMode;
@@ -306,16 +305,7 @@ fn parse_join_address(text: &str) -> Result<String, String> {
 
 /// Parses a duration such as `90m` and returns it in seconds.
 pub(super) fn parse_lifetime(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let unit = match &text[digits.len()..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 60 * 60,
-        "d" => DAY,
-        _ => 0,
-    };
-    let seconds = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    match seconds {
+    match model::settings::parse_seconds(text) {
         Some(seconds @ 1..=MAX_TTL) => Ok(seconds),
         _ => Err("expected a number with s, m, h or d, such as 24h; at most 366d".to_owned()),
     }
@@ -323,6 +313,8 @@ pub(super) fn parse_lifetime(text: &str) -> Result<u64, String> {
 
 #[cfg(test)]
 mod tests {
+    use model::certificates::DAY;
+
     use crate::cli::token::*;
 
     #[test]

@@ -4,6 +4,7 @@
 pub mod admin;
 pub mod balancer;
 pub mod clock;
+pub mod cluster_upgrade;
 pub mod discovery;
 pub mod enrolment;
 pub mod enrolment_client;

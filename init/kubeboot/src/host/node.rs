@@ -108,10 +108,11 @@ impl ThisNode {
         let static_pods =
             if self.is_control_plane() { static_pods::POD_NAMES.map(str::to_owned).into() } else { Vec::new() };
         let coredns = settings.addons.iter().any(|addon| addon == "coredns");
+        let old_kubelet = self.release.kubelet_version.map(|version| version.kubernetes());
         ExpectedState {
             node_name: self.node.name.clone(),
             boot_id,
-            kubelet_version: format!("v{}", self.release.kubernetes),
+            kubelet_version: format!("v{}", old_kubelet.as_ref().unwrap_or(&self.release.kubernetes)),
             static_pods,
             has_kube_proxy: settings.proxy_mode != KubeProxyMode::None,
             has_flannel: settings.network.backend != NetworkBackend::None,

@@ -1,14 +1,17 @@
 //! `kubeboot supervise`: leads this machine's upgrades, from a staged release to a commit or a rollback.
 //!
 //! The supervisor runs from the OS image, so it survives every swap and no broken release can stop it. It takes its
-//! orders from the slot table, which `host/admin/upgrade.rs` changes for admins.
+//! orders from the slot table, which `host/upgrade/requests.rs` changes for admins and for the cluster.
 
+mod minor;
+mod os_image;
 pub mod probe;
 pub mod render;
 mod swap;
 mod trial;
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use model::console_text::{self, LastMessage};
@@ -17,6 +20,7 @@ use model::paths;
 use model::release::manifest::Digest;
 use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, Slots};
 use model::timeline::{EventKind, StepOutcome};
+use model::upgrade::os_image::choose_os_image_task;
 use model::upgrade::status::{UpgradeProgress, suggest_fix};
 use model::upgrade::{SupervisorTask, choose_task};
 use tracing::{error, info, warn};
@@ -25,9 +29,9 @@ use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::maintenance;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
-use crate::host::machine::release_mount;
+use crate::host::machine::{release_mount, releases};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::ReleaseStore;
+use crate::host::upgrade::release_store::{ReleaseStore, StoredRelease};
 use crate::host::upgrade::supervisor_channel::{self, WakeSocket};
 use crate::host::upgrade::{probe_pod, processes, slot_table};
 use crate::host::{clock, node};
@@ -59,6 +63,8 @@ struct Supervisor {
     canary: Option<probe_pod::ProbePod>,
     /// The release whose trial has just ended while the cluster was out of reach.
     cut_off_release: Option<Digest>,
+    /// Whether the swap keeps the release and changes the step of its minor upgrade.
+    is_minor_step: bool,
 }
 
 impl Supervisor {
@@ -72,6 +78,7 @@ impl Supervisor {
             has_seen_verity_error: false,
             canary: None,
             cut_off_release: None,
+            is_minor_step: false,
         })
     }
 
@@ -104,6 +111,9 @@ impl Supervisor {
     fn run_next_task(&mut self) -> Result<bool, HostError> {
         self.scrub_active_release()?;
         let (slots, active) = (slot_table::read_slots(&self.root)?, node::read_active_release(&self.root)?);
+        if let Some(task) = choose_os_image_task(&slots, releases::read_running_os_image(&self.root)?.version()) {
+            return self.run_os_image_task(&slots, task).map(|()| true);
+        }
         match choose_task(&slots, active.location) {
             // A swap was cut short, by an error or by the end of the previous supervisor.
             _ if self.progress.is_swapping => self.return_to_committed(&slots, false)?,
@@ -112,6 +122,7 @@ impl Supervisor {
             }
             Some(SupervisorTask::BeginTrial(slot)) => self.begin_trial(&slots, slot)?,
             Some(SupervisorTask::JudgeTrial(slot)) => self.judge_trial(&slots, slot, Vec::new())?,
+            Some(SupervisorTask::AdvanceMinor(slot)) => self.advance_minor_upgrade(&slots, slot)?,
             Some(SupervisorTask::JudgeSuspect(slot)) => self.judge_suspect(&slots, slot)?,
             Some(SupervisorTask::RecordInterruption(slot)) => {
                 let skipped = active.skipped.iter().find(|skipped| skipped.location == ReleaseLocation::Slot(slot));
@@ -125,6 +136,12 @@ impl Supervisor {
             }
         }
         Ok(true)
+    }
+
+    fn mount_slot(&self, slots: &Slots, slot: Slot) -> Result<(StoredRelease, PathBuf), HostError> {
+        let release = self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?;
+        let mount_point = release_mount::mount_release(&self.root, &release).map_err(HostError::unexpected)?;
+        Ok((release, mount_point))
     }
 
     /// Discards the active release if its file is damaged. The next task then returns to another one.

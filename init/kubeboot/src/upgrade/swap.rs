@@ -9,6 +9,7 @@ use model::kubernetes::static_pods::POD_NAMES;
 use model::paths;
 use model::slots::{self, ReleaseLocation, Slots, StagedFileState};
 use model::timeline::StepOutcome;
+use model::upgrade::UpgradeOptions;
 use model::upgrade::checks::check_program;
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::{API_CLIENT_UNITS, SwapStep, plan_swap};
@@ -23,7 +24,7 @@ use crate::host::node::{self, ThisNode};
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::observer::{TrialObserver, read_last_message};
 use crate::host::upgrade::processes::{list_release_processes, stop_processes};
-use crate::host::upgrade::release_store::{self, StoredRelease};
+use crate::host::upgrade::release_store::StoredRelease;
 use crate::host::{clock, files, process, systemd, wait};
 use crate::upgrade::Supervisor;
 
@@ -31,8 +32,6 @@ use crate::upgrade::Supervisor;
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a program of a pod may take to end. CoreDNS keeps answering for 5 s.
 const STOP_GRACE: Duration = Duration::from_secs(8);
-/// How long a rollback waits for the node to be healthy before it counts as done.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const KUBELET_HEALTH_PORT: u16 = 10248;
 
 impl Supervisor {
@@ -52,11 +51,12 @@ impl Supervisor {
                     return self.reboot_machine();
                 }
                 Ok((mount_point, release)) => {
-                    self.switch_link(&release, &mount_point, reason)?;
+                    self.switch_link(slots, &release, &mount_point, reason)?;
                     self.restart_services()?;
                     // A suspect's verdict needs a closer look, which is the next task.
                     if slots.find_upgrade().is_none() && !self.progress.is_swapping {
-                        self.progress.recovery_problem = self.await_recovery().err().map(|error| error.to_string());
+                        self.progress.recovery_problem =
+                            self.await_recovery(slots).err().map(|error| error.to_string());
                     }
                     return Ok(());
                 }
@@ -87,11 +87,14 @@ impl Supervisor {
     }
 
     /// Keeps `kubeboot rollback --wait` waiting until the node works, if its surroundings allow that.
-    fn await_recovery(&mut self) -> Result<(), HostError> {
+    fn await_recovery(&mut self, slots: &Slots) -> Result<(), HostError> {
         self.announce("waiting for the health checks to pass");
         let observer = TrialObserver::new(&self.root)?;
         let mut health = HealthObserver::new(&self.root, &observer.this_node)?;
-        let recovered = wait::wait_until("the node to be healthy", RECOVERY_TIMEOUT, Duration::from_secs(1), || {
+        let timeout =
+            slots.slots.values().map(|content| content.options.timeout).fold(UpgradeOptions::DEFAULT.timeout, u32::max);
+        let timeout = Duration::from_secs(timeout.into());
+        let recovered = wait::wait_until("the node to be healthy", timeout, Duration::from_secs(1), || {
             if observer.find_disturbance().is_some() {
                 return Ok(());
             }
@@ -111,16 +114,22 @@ impl Supervisor {
     /// Begins a live swap: programs that start from now on come from this release.
     pub(super) fn switch_link(
         &mut self,
+        slots: &Slots,
         release: &StoredRelease,
         mount_point: &Path,
         reason: &str,
     ) -> Result<(), HostError> {
-        let active = release.to_active_release(reason, node::read_active_release(&self.root)?.boot_count);
+        let before = node::read_active_release(&self.root)?;
+        let active = release.to_active_release(reason, before.boot_count);
         self.progress.is_swapping = true;
         self.progress.recovery_problem = None;
         self.has_seen_verity_error = false;
         self.announce(format!("swapping to {} from {}", active.version, active.location));
-        release_store::activate_release(&self.root, mount_point, &active)
+        let mut mount = |release: &StoredRelease| release_mount::mount_release(&self.root, release);
+        let active = self.store.activate_release(slots, mount_point, active, &mut mount)?;
+        self.is_minor_step = active.digest == before.digest
+            && (active.emulated_version, active.kubelet_version) != (before.emulated_version, before.kubelet_version);
+        Ok(())
     }
 
     /// Runs and removes steps until one fails.
@@ -128,7 +137,7 @@ impl Supervisor {
         while let Some(&step) = steps.first() {
             let start = clock::monotonic();
             self.announce(step);
-            run_step(&self.root, step).map_err(|error| describe_failure(step, &error))?;
+            run_step(&self.root, step, self.is_minor_step).map_err(|error| describe_failure(step, &error))?;
             self.report_step(step.to_string(), StepOutcome::Done, clock::monotonic() - start);
             steps.remove(0);
         }
@@ -137,12 +146,12 @@ impl Supervisor {
     }
 }
 
-fn run_step(root: &SystemRoot, step: SwapStep) -> Result<(), HostError> {
+fn run_step(root: &SystemRoot, step: SwapStep, is_minor_step: bool) -> Result<(), HostError> {
     match step {
         SwapStep::Render => render_with_release(&["render"]),
         SwapStep::Restart(units) => Ok(systemd::restart_units(units, Some(STEP_TIMEOUT))?),
         SwapStep::AwaitKubelet => await_kubelet(),
-        SwapStep::ReplaceStaticPods => replace_static_pods(root),
+        SwapStep::ReplaceStaticPods => replace_static_pods(root, is_minor_step),
         SwapStep::RestartApiClients => {
             // The health check of flanneld must not find the file of its predecessor.
             files::remove_file(&root.path(FLANNEL_SUBNET_FILE))?;
@@ -190,10 +199,10 @@ fn await_kubelet() -> Result<(), HostError> {
 
 /// Stops the control plane, and lets the kubelet start it as at a boot. The kubelet would not do the first part: until
 /// it has reached an API server it stops no pod, so a broken one would keep its port for ever.
-fn replace_static_pods(root: &SystemRoot) -> Result<(), HostError> {
+fn replace_static_pods(root: &SystemRoot, is_minor_step: bool) -> Result<(), HostError> {
     let processes = list_release_processes(root);
     // After a swap that failed early, the control plane has never left this release.
-    if POD_NAMES.iter().all(|name| check_program(name, &processes).pass) {
+    if !is_minor_step && POD_NAMES.iter().all(|name| check_program(name, &processes).pass) {
         return Ok(());
     }
     let replaced = systemd::stop_units(&["kubelet"], STEP_TIMEOUT).map_err(HostError::from).and_then(|()| {

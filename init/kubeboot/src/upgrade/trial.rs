@@ -13,6 +13,7 @@ use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome
 use tracing::warn;
 
 use crate::host::admin::output::AbortError;
+use crate::host::cluster_upgrade::store::is_lease_lost;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, snapshots};
 use crate::host::kubernetes::maintenance;
@@ -20,6 +21,8 @@ use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::machine::release_mount;
 use crate::host::node::{self, ThisNode};
 use crate::host::upgrade::observer::{TrialObserver, read_last_message};
+use crate::host::upgrade::os_image::{Esp, write_os_image};
+use crate::host::upgrade::requests::Rollback;
 use crate::host::upgrade::{release_store, slot_table, staging};
 use crate::host::{clock, systemd, wait};
 use crate::upgrade::{Supervisor, swap};
@@ -27,6 +30,8 @@ use crate::upgrade::{Supervisor, swap};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a check must fail before a trial to count as broken before.
 const BASELINE_TIMEOUT: Duration = Duration::from_secs(45);
+
+pub(super) const LEASE_LOST: &str = "this node no longer holds the cluster's upgrade lease";
 
 impl Supervisor {
     /// An error means that the trial has to wait. If waiting can't help, the trial is cancelled.
@@ -40,13 +45,23 @@ impl Supervisor {
             let reason = "the cluster was out of reach only while this release ran, so the release may be the cause";
             return self.record_event(release, SlotEvent::Cancel, reason).map(drop);
         }
-        let passes = self.observe_baseline(&mut observer, content).context(&waits)?;
+        if !self.may_take_turn(&observer.this_node, content).context(&waits)? {
+            return self.record_event(release, SlotEvent::Cancel, LEASE_LOST).map(drop);
+        }
+        let passes = self.observe_baseline(&mut observer, content, content.baseline.as_ref()).context(&waits)?;
         let lock = staging::lock_maintenance(&self.root).context(&waits)?;
         if !self.is_unchanged(content) || maintenance::is_shutting_down(&self.root) {
             return Ok(());
         }
-        let canary = observer.probe_pod.take().filter(|pod| !content.options.reboot && !pod.has_restarted(&self.root));
-        let started = self.start_trial(slots, slot, &observer.this_node, &passes);
+        // A container that is still starting does not survive any containerd's restart.
+        let must_survive = !stops_pods(content) && passes.get("new-pod") == Some(&true);
+        let canary = observer.probe_pod.take().filter(|pod| must_survive && !pod.has_restarted(&self.root));
+        let prepared = self.prepare_trial(slots, slot, &observer.this_node, &passes);
+        // The preparation may have taken minutes.
+        if prepared.is_ok() && !self.may_take_turn(&observer.this_node, content).context(&waits)? {
+            return Ok(());
+        }
+        let started = prepared.and_then(|remark| self.start_trial(slots, slot, &passes, &remark));
         drop(lock);
         match started {
             Ok(_) if content.options.reboot => Ok(()),
@@ -59,12 +74,24 @@ impl Supervisor {
         }
     }
 
+    /// Returns false if the cluster has taken its lease back. An error names the machine that this one has to wait for.
+    pub(super) fn may_take_turn(&self, this_node: &ThisNode, content: &SlotContent) -> Result<bool, HostError> {
+        if is_lease_lost(&self.root, this_node, &content.options)? {
+            return Ok(false);
+        }
+        if this_node.is_control_plane() && !is_forced(content) {
+            etcd::check_other_control_planes(&self.root, this_node)?;
+        }
+        Ok(true)
+    }
+
     /// Returns for each check whether it passed at least once before the swap. A repeated trial waits until the node
     /// is as healthy as before the first.
-    fn observe_baseline(
+    pub(super) fn observe_baseline(
         &mut self,
         observer: &mut TrialObserver,
         content: &SlotContent,
+        earlier: Option<&BTreeSet<String>>,
     ) -> Result<BTreeMap<String, bool>, HostError> {
         let check_surroundings = |observer: &TrialObserver| match observer.find_disturbance() {
             None | Some(Disturbance::DiskSlow) => Ok(()),
@@ -81,16 +108,20 @@ impl Supervisor {
             let _ = maintenance::uncordon_if_marked(&self.root);
             let results = observer.run_checks();
             results.iter().for_each(|result| *passes.entry(result.check.clone()).or_default() |= result.pass);
-            let failures = content.baseline.as_ref().map(|baseline| find_failures(baseline, &results));
+            let failures = earlier.map(|baseline| find_failures(baseline, &results));
             let is_healthy = failures.as_ref().map_or_else(|| health::all_pass(&results), Vec::is_empty);
             if is_healthy || !self.is_unchanged(content) {
                 return Ok(passes);
             }
             check_surroundings(observer)?;
             let waited = clock::monotonic() - start;
+            // On a busy node the probe pod starts slowly, and a trial without it would miss a broken runtime.
+            let awaits_probe = observer.probe_pod.is_some() && passes.get("new-pod") != Some(&true);
             match failures.as_deref() {
                 Some([first, ..]) => self.announce(format!("the trial waits for {}: {}", first.check, first.observed)),
-                _ if waited >= timeout || (waited >= BASELINE_TIMEOUT && !is_starting()) => return Ok(passes),
+                _ if waited >= timeout || (waited >= BASELINE_TIMEOUT && !awaits_probe && !is_starting()) => {
+                    return Ok(passes);
+                }
                 _ => {}
             }
             if waited >= timeout {
@@ -100,39 +131,49 @@ impl Supervisor {
         }
     }
 
-    /// Takes the snapshot, records the baseline, and then reboots or activates the release.
-    fn start_trial(
+    /// Does all that takes long: writes an OS image, takes the snapshot, and drains. Returns a remark for the history.
+    fn prepare_trial(
         &mut self,
         slots: &Slots,
         slot: Slot,
         this_node: &ThisNode,
         passes: &BTreeMap<String, bool>,
-    ) -> Result<Slots, HostError> {
+    ) -> Result<String, HostError> {
         let content = &slots.slots[&slot];
-        if passes.get("kubelet") != Some(&true) && !content.options.force {
+        if passes.get("kubelet") != Some(&true) && !content.options.waives_health() {
             return Err(HostError::unexpected(
-                "the node is not Ready, so a trial would check almost nothing; --force accepts that",
+                "the node is not Ready, so a trial would check almost nothing; --force for this one machine \
+                 accepts that",
             ));
         }
-        let release = self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?;
-        let mount_point = release_mount::mount_release(&self.root, &release).map_err(HostError::unexpected)?;
-        let (event, mut reason) = match content.options.reboot {
-            true => (SlotEvent::Schedule, "the machine reboots".to_owned()),
-            false => (SlotEvent::Start, "the programs are swapped while pods run".to_owned()),
-        };
-        if !content.options.reboot {
+        let (_, mount_point) = self.mount_slot(slots, slot)?;
+        if slot == Slot::Os {
+            self.announce("writing the OS image");
+            write_os_image(&self.root, &mount_point, content.version)?;
+        } else if !content.options.reboot {
             release_mount::preload_programs(&mount_point);
         }
         // A snapshot after the drain would bring the cordon back.
-        if this_node.is_control_plane() {
-            reason += &self.take_snapshot(this_node, content)?;
+        let remark = if this_node.is_control_plane() { self.take_snapshot(this_node, content)? } else { String::new() };
+        if stops_pods(content) {
+            self.drain_node(this_node, content)?;
         }
-        if let Some(seconds) = content.options.drain_timeout.filter(|_| content.options.reboot) {
-            self.drain_node(this_node, content, Duration::from_secs(seconds.into()))?;
-        }
-        if this_node.is_control_plane() && !is_forced(content) {
-            etcd::check_all_members(&self.root, this_node.node.address)?;
-        }
+        Ok(remark)
+    }
+
+    /// Records the baseline, and then reboots or activates the release.
+    fn start_trial(
+        &mut self,
+        slots: &Slots,
+        slot: Slot,
+        passes: &BTreeMap<String, bool>,
+        remark: &str,
+    ) -> Result<Slots, HostError> {
+        let (content, (release, mount_point)) = (&slots.slots[&slot], self.mount_slot(slots, slot)?);
+        let (event, mut reason) = match content.options.reboot {
+            true => (SlotEvent::Schedule, format!("the machine reboots{remark}")),
+            false => (SlotEvent::Start, format!("the programs are swapped while pods run{remark}")),
+        };
         let names = |wanted| passes.iter().filter(move |(_, pass)| **pass == wanted).map(|(check, _)| check.clone());
         if names(false).next().is_some() {
             reason += &format!("; broken before, and not counted: {}", names(false).collect::<Vec<_>>().join(", "));
@@ -142,9 +183,12 @@ impl Supervisor {
             slots.apply_event((slot, content.digest), event, &reason, clock::unix_seconds())
         })?;
         self.report_last_change(&slots);
+        if slot == Slot::Os {
+            Esp::open(&self.root)?.arm_entry(content.version)?;
+        }
         match content.options.reboot {
             true => self.reboot_machine()?,
-            false => self.switch_link(&release, &mount_point, "on trial")?,
+            false => self.switch_link(&slots, &release, &mount_point, "on trial")?,
         }
         Ok(slots)
     }
@@ -154,12 +198,17 @@ impl Supervisor {
         self.announce("taking a snapshot of etcd");
         match snapshots::take_snapshot(&self.root, &this_node.node, SnapshotKind::Upgrade) {
             Ok(name) => Ok(format!("; etcd's snapshot is {name}")),
-            Err(error) if content.options.force => Ok(format!("; forced without a snapshot of etcd: {error}")),
+            Err(error) if content.options.waives_health() => {
+                Ok(format!("; forced without a snapshot of etcd: {error}"))
+            }
             Err(error) => Err(error.context("no snapshot of etcd was taken")),
         }
     }
 
-    fn drain_node(&mut self, this_node: &ThisNode, content: &SlotContent, limit: Duration) -> Result<(), HostError> {
+    pub(super) fn drain_node(&mut self, this_node: &ThisNode, content: &SlotContent) -> Result<(), HostError> {
+        let Some(limit) = content.options.drain_timeout.map(|seconds| Duration::from_secs(seconds.into())) else {
+            return Ok(());
+        };
         if !maintenance::has_other_nodes(&self.root, this_node)? {
             return Ok(());
         }
@@ -178,8 +227,16 @@ impl Supervisor {
         let release = (slot, content.digest);
         let recorded = self.watch_checks(content, steps).and_then(|outcome| match outcome {
             None => Ok(()),
+            // A machine that died during its reboot begins the trial without asking anybody.
+            Some(TrialOutcome::Passed(_)) if self.has_lost_lease(content) => {
+                self.record_event(release, SlotEvent::Interrupt, LEASE_LOST).map(drop)
+            }
             Some(TrialOutcome::Passed(reason)) => self.commit_release(slots, slot, &reason),
             Some(TrialOutcome::Unclear(reason)) => self.record_event(release, SlotEvent::Interrupt, &reason).map(drop),
+            // dm-verity has checked the partitions that an OS image runs from.
+            Some(TrialOutcome::Failed(reason)) if slot == Slot::Os => {
+                self.record_event(release, SlotEvent::Fail, &reason).map(drop)
+            }
             Some(TrialOutcome::Failed(reason)) => match self.store.verify_copy(release) {
                 StagedFileState::Intact => self.record_event(release, SlotEvent::Fail, &reason).map(drop),
                 StagedFileState::Unknown(reason) => self.record_event(release, SlotEvent::Interrupt, &reason).map(drop),
@@ -189,11 +246,24 @@ impl Supervisor {
         self.canary = None;
         recorded.or_else(|error| {
             warn!("the trial of {} ends without a verdict: {error}", content.version);
-            self.return_to_committed(slots, content.options.reboot)
+            if slot == Slot::Os {
+                self.leave_os_image(content)
+            } else {
+                self.return_to_committed(slots, content.options.reboot)
+            }
         })
     }
 
+    fn has_lost_lease(&self, content: &SlotContent) -> bool {
+        ThisNode::load(&self.root).and_then(|node| is_lease_lost(&self.root, &node, &content.options)).unwrap_or(false)
+    }
+
     fn commit_release(&self, slots: &Slots, slot: Slot, reason: &str) -> Result<(), HostError> {
+        let content = &slots.slots[&slot];
+        if slot == Slot::Os {
+            Esp::open(&self.root)?.bless_entry(content.version)?;
+            return self.record_event((slot, content.digest), SlotEvent::Commit, reason).map(drop);
+        }
         let release =
             self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?.verified;
         let active = node::read_active_release(&self.root)?;
@@ -202,7 +272,8 @@ impl Supervisor {
                 .slots
                 .entry(slot)
                 .and_modify(|it| it.unbooted_since = (!it.options.reboot).then_some(active.boot_count));
-            slots.revoked_keys.extend(&release.manifest.revoked_keys);
+            // Until a minor upgrade is complete, the machine needs the previous release, whichever key has signed it.
+            slots.revoked_keys.extend(release.manifest.revoked_keys.iter().filter(|_| content.minor.is_none()));
             slots.apply_event((slot, release.digest), SlotEvent::Commit, reason, clock::unix_seconds())
         })?;
         self.report_last_change(&slots);
@@ -227,6 +298,8 @@ impl Supervisor {
             TrialObserver::new(&self.root)
                 .map_or(true, |it| it.find_disturbance().is_some_and(|it| it.can_crash("kubeboot")))
         };
+        // After the finish of a minor upgrade, leaving this release would leave nothing to run.
+        let has_way_back = || Rollback::plan(&self.store, slots, slot).is_some();
         match unit.get("ActiveState").map(String::as_str) {
             Some("active") => {
                 let confirm = |slots: &mut Slots| {
@@ -235,7 +308,7 @@ impl Supervisor {
                 };
                 slot_table::update_slots(&self.root, confirm).map(|_| false)
             }
-            state if (state == Some("failed") || restarts >= MAX_CRASHES) && !is_excused() => {
+            state if (state == Some("failed") || restarts >= MAX_CRASHES) && !is_excused() && has_way_back() => {
                 let reason = format!("its first boot fails: {}", read_last_message("kubeboot"));
                 self.record_event((slot, active.digest), SlotEvent::Fail, &reason).map(|_| true)
             }
@@ -258,12 +331,12 @@ impl Supervisor {
     }
 
     /// Watches the active release until there is an outcome. Returns none if an admin has ended the upgrade.
-    fn watch_checks(
+    pub(super) fn watch_checks(
         &mut self,
         content: &SlotContent,
         mut steps: Vec<SwapStep>,
     ) -> Result<Option<TrialOutcome>, HostError> {
-        let (start, is_trial) = (clock::monotonic(), content.state == SlotState::Trial);
+        let (start, is_trial) = (clock::monotonic(), content.state != SlotState::Suspect);
         let mut trial = if is_trial { Trial::new(&content.options) } else { Trial::new_comparison(&content.options) };
         let mut observer = TrialObserver::new(&self.root)?;
         let baseline = content.baseline.as_ref().ok_or_else(|| HostError::unexpected("the trial has no baseline"))?;
@@ -324,5 +397,10 @@ impl Supervisor {
 
 /// An admin's `--force` was meant for the cluster as it was then, not for an unattended repetition.
 fn is_forced(content: &SlotContent) -> bool {
-    content.options.force && content.interruptions == 0
+    content.options.waives_health() && content.interruptions == 0
+}
+
+/// Kubernetes does not support running pods while their kubelet changes its minor version.
+fn stops_pods(content: &SlotContent) -> bool {
+    content.options.reboot || content.options.changes_kubelet_minor
 }

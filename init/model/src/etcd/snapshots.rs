@@ -9,11 +9,13 @@ use crate::plan::shared_keys::SharedKey;
 /// How many snapshots of each kind a control plane keeps.
 pub const KEPT_SNAPSHOTS: usize = 3;
 
-/// Why a snapshot was taken. Snapshots of one kind never displace those of the other.
+/// Why a snapshot was taken. Snapshots of one kind never displace those of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotKind {
     Manual,
     Upgrade,
+    /// The way back from the finish of a minor upgrade.
+    Finish,
 }
 
 impl SnapshotKind {
@@ -21,6 +23,7 @@ impl SnapshotKind {
         match self {
             SnapshotKind::Manual => "manual-",
             SnapshotKind::Upgrade => "upgrade-",
+            SnapshotKind::Finish => "finish-",
         }
     }
 }
@@ -36,7 +39,9 @@ pub struct Snapshot {
 
 /// Returns the number in a snapshot's name, or none for any other text.
 pub fn parse_snapshot_number(name: &str) -> Option<u32> {
-    [SnapshotKind::Manual, SnapshotKind::Upgrade].iter().find_map(|kind| name.strip_prefix(kind.prefix())?.parse().ok())
+    [SnapshotKind::Manual, SnapshotKind::Upgrade, SnapshotKind::Finish]
+        .iter()
+        .find_map(|kind| name.strip_prefix(kind.prefix())?.parse().ok())
 }
 
 /// Returns the name of the next snapshot, and the snapshots to delete once it exists. `existing` is oldest first.

@@ -28,6 +28,7 @@ pub const RESERVED_PORTS: &[ReservedPort] = &[
     port(6443, "kube-apiserver", true),
     port(7440, "kubeboot-agent", false),
     port(7441, "kubeboot-agent", false),
+    port(7442, "kubeboot-agent", false),
     port(10248, "kubelet", false),
     port(10249, "kube-proxy", false),
     port(10250, "kubelet", false),
@@ -93,7 +94,7 @@ mod tests {
         let numbers = |role| {
             RESERVED_PORTS.iter().filter(|port| port.is_needed_by(role)).map(|port| port.number).collect::<Vec<_>>()
         };
-        assert_eq!(numbers(Role::Worker), [7440, 7441, 10248, 10249, 10250, 10256]);
+        assert_eq!(numbers(Role::Worker), [7440, 7441, 7442, 10248, 10249, 10250, 10256]);
         assert_eq!(numbers(Role::Init).len(), RESERVED_PORTS.len());
         assert_eq!(numbers(Role::Init), numbers(Role::ControlPlane));
     }

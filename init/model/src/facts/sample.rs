@@ -80,6 +80,8 @@ pub fn active_release() -> ActiveRelease {
         signed_by: "dev".into(),
         checked_by: CheckedBy::Image,
         boot_count: 1,
+        emulated_version: None,
+        kubelet_version: None,
         skipped: vec![],
     }
 }

@@ -20,6 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::etcd::Membership;
 use crate::plan::record::NodeIdentity;
+use crate::release::ReleaseVersion;
 use crate::settings::{Role, Settings};
 
 /// The API server's port.
@@ -45,6 +46,8 @@ pub struct RenderContext<'a> {
     pub mtu: u32,
     /// Whether the machine has the directory of CA certificates `/etc/ssl/certs`.
     pub has_host_ca_certs: bool,
+    /// During a minor upgrade: the release whose minor version the control plane behaves as.
+    pub emulated_version: Option<ReleaseVersion>,
     /// A digest per static pod name of the files that the pod reads only when it starts: if one of them changes,
     /// the kubelet has to restart the pod.
     pub startup_file_digests: BTreeMap<&'static str, String>,
@@ -191,6 +194,7 @@ pub mod sample {
             membership: None,
             mtu: 1500,
             has_host_ca_certs: true,
+            emulated_version: None,
             startup_file_digests: static_pods::POD_NAMES
                 .into_iter()
                 .map(|name| (name, "0123456789abcdef".to_owned()))

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::release::signature::KeyId;
 use crate::release::timestamp::Timestamp;
 use crate::release::verity::{BLOCK_SIZE, count_tree_blocks};
-use crate::release::{ReleaseVersion, Trailer};
+use crate::release::{ReleaseVersion, TargetVersion, Trailer};
 
 /// The only format so far. A release that an older kubeboot could misread gets a higher one.
 pub const FORMAT: u32 = 1;
@@ -54,6 +54,31 @@ pub struct ReleaseManifest {
     /// The signing keys that a machine never trusts again once it has committed this release.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_keys: Vec<KeyId>,
+    /// The APIs that the previous minor version could serve and this one can't, as `GROUP/VERSION`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_apis: Vec<String>,
+    /// Set if the file is an OS image. The versions above are then those of its factory release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os_image: Option<OsImageInfo>,
+}
+
+/// The description of an OS image: in its manifest, and in its own [`crate::paths::OS_IMAGE_INFO`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OsImageInfo {
+    /// The interface level, see [`OsLevelRange`].
+    pub level: u32,
+    /// Rises with each image. The boot loader starts the highest one.
+    #[serde(default)]
+    pub version: u32,
+    /// `vm` or `metal`.
+    #[serde(default)]
+    pub platform: String,
+    /// Whether people can log in. Only the debug image allows it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shell: bool,
+    /// Only in a manifest: the signing keys that the image trusts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<KeyId>,
 }
 
 /// A range of OS images by their interface level, a number that rises with each change that a release could notice.
@@ -119,6 +144,12 @@ pub enum ManifestError {
 }
 
 impl ReleaseManifest {
+    pub fn target_version(&self) -> TargetVersion {
+        self.os_image
+            .as_ref()
+            .map_or(TargetVersion::Release(self.version), |image| TargetVersion::OsImage(image.version))
+    }
+
     /// Parses a manifest, and checks that it does not contradict itself.
     ///
     /// # Errors

@@ -17,7 +17,11 @@
 //! The image comes first, so that the kernel can mount the file as it is. Only the manifest is signed; it contains
 //! the image's digest and the root hash of its tree. [`read_release`] checks everything except the image's bytes.
 //! [`compatibility`] decides whether a genuine release can be used on this machine.
+//!
+//! An OS image for upgrades has the same format. Its manifest has `os_image`, and its erofs has partitions and a
+//! kernel.
 
+pub mod channel;
 pub mod compatibility;
 pub mod manifest;
 mod read;
@@ -31,7 +35,7 @@ pub use manifest::ReleaseManifest;
 pub use read::{MAX_RELEASE_LENGTH, ReleaseReadError, ReleaseTail, VerifiedRelease, read_release};
 pub use signature::ReleaseKeys;
 pub use trailer::Trailer;
-pub use version::{ReleaseVersion, ReleaseVersionError};
+pub use version::{ReleaseVersion, ReleaseVersionError, TargetVersion};
 
 #[cfg(any(test, feature = "sample"))]
 pub mod sample;

@@ -47,10 +47,12 @@ pub enum ReleaseReadError {
     Block { offset: u64 },
     #[error("the file has {0} bytes. A release has at most {MAX_RELEASE_LENGTH}")]
     TooLong(u64),
+    #[error("expected the release {}, found {}", expected.abbreviate(), found.abbreviate())]
+    OtherRelease { expected: Digest, found: Digest },
 }
 
 /// Limits what a machine reads and stores of a file from outside.
-pub const MAX_RELEASE_LENGTH: u64 = 512 << 20;
+pub const MAX_RELEASE_LENGTH: u64 = 1 << 30;
 /// The manifest, the signature and the trailer together are no longer than this.
 const MAX_ENVELOPE_LENGTH: u64 =
     trailer::MAX_MANIFEST_LENGTH + trailer::MAX_SIGNATURE_LENGTH + trailer::TRAILER_LENGTH as u64;
@@ -61,7 +63,7 @@ impl ReleaseReadError {
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self {
-            ReleaseReadError::Io(_) => false,
+            ReleaseReadError::Io(_) | ReleaseReadError::OtherRelease { .. } => false,
             ReleaseReadError::Trailer(error) => !matches!(error, TrailerError::Format(_)),
             ReleaseReadError::Signature(error) => matches!(error, SignatureError::Malformed | SignatureError::Mismatch),
             ReleaseReadError::Manifest(error) => !matches!(error, ManifestError::Format(_)),

@@ -63,6 +63,8 @@ pub fn manifest() -> ReleaseManifest {
         components: [("kube".to_owned(), "1.37.2".to_owned())].into(),
         needs_reboot: false,
         revoked_keys: Vec::new(),
+        removed_apis: Vec::new(),
+        os_image: None,
     }
 }
 

@@ -6,8 +6,7 @@ use std::io::{self, Read};
 use sha2::{Digest as _, Sha256};
 
 use crate::release::ReleaseReadError;
-use crate::release::manifest::Digest;
-use crate::release::manifest::VerityParameters;
+use crate::release::manifest::{Digest, VerityParameters};
 
 /// Size of data and hash blocks, in bytes.
 pub const BLOCK_SIZE: usize = 4096;
@@ -84,6 +83,11 @@ impl BlockVerifier {
             true => Ok(BlockVerifier { salt: parameters.salt, digests }),
             false => Err(ReleaseReadError::HashTree),
         }
+    }
+
+    /// Returns the first bytes of the digest of the block at `offset`: enough to look for it in another release.
+    pub fn fingerprint_block(&self, offset: u64) -> Option<[u8; 8]> {
+        self.digests.get(offset as usize / BLOCK_SIZE * 32..)?.first_chunk().copied()
     }
 
     /// Verifies whole blocks that begin at `offset` in the image.

@@ -29,6 +29,12 @@ pub struct ReleaseVersionError {
 }
 
 impl ReleaseVersion {
+    /// Returns the minor version of Kubernetes: `1.37`.
+    #[must_use]
+    pub fn format_minor(self) -> String {
+        format!("{}.{}", self.major, self.minor)
+    }
+
     /// Returns the Kubernetes version without the build number: `1.37.2`.
     #[must_use]
     pub fn kubernetes(self) -> String {
@@ -78,6 +84,57 @@ impl TryFrom<String> for ReleaseVersion {
 
 impl From<ReleaseVersion> for String {
     fn from(version: ReleaseVersion) -> Self {
+        version.to_string()
+    }
+}
+
+/// The version of what an upgrade installs: `1.37.2-4` for a release, `os-3` for an OS image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum TargetVersion {
+    Release(ReleaseVersion),
+    OsImage(u32),
+}
+
+impl TargetVersion {
+    pub fn as_release(self) -> Option<ReleaseVersion> {
+        match self {
+            Self::Release(version) => Some(version),
+            Self::OsImage(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for TargetVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Release(version) => version.fmt(f),
+            Self::OsImage(number) => write!(f, "os-{number}"),
+        }
+    }
+}
+
+impl FromStr for TargetVersion {
+    type Err = ReleaseVersionError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.strip_prefix("os-").and_then(parse_number) {
+            Some(number) => Ok(Self::OsImage(number)),
+            None => text.parse().map(Self::Release),
+        }
+    }
+}
+
+impl TryFrom<String> for TargetVersion {
+    type Error = ReleaseVersionError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<TargetVersion> for String {
+    fn from(version: TargetVersion) -> Self {
         version.to_string()
     }
 }

@@ -24,8 +24,8 @@ pub use inputs::{Fragment, InputValue, Inputs, OsFragment, SourcedValue};
 pub use origin::{Origin, Source};
 use serde::{Deserialize, Serialize};
 pub use syntax::{
-    LOG_MODULES, is_dns_name, is_host, is_pem_certificate, mask_url_credentials, normalize_node_name, split_ssh_keys,
-    url_has_credentials,
+    LOG_MODULES, is_dns_name, is_host, is_pem_certificate, is_url, mask_url_credentials, normalize_node_name,
+    parse_seconds, split_ssh_keys, url_has_credentials,
 };
 pub use validate::{ValidatedSettings, parse_report_device, validate_inputs, validate_stored_settings};
 

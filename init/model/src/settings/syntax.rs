@@ -80,6 +80,12 @@ fn is_port(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_digit()) && text.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
+/// Parses a number with the unit `s`, `m`, `h` or `d`.
+pub fn parse_seconds(text: &str) -> Option<u64> {
+    let units = [('s', 1), ('m', 60), ('h', 60 * 60), ('d', crate::certificates::DAY)];
+    units.into_iter().find_map(|(unit, seconds)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds))
+}
+
 /// The modules that can have a log level of their own.
 pub const LOG_MODULES: [&str; 6] = ["agent", "api", "balancer", "discovery", "enrolment", "mesh"];
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::release::manifest::Digest;
+use crate::release::{ReleaseVersion, ReleaseVersionError};
 use crate::slots::{ReleaseLocation, Slot};
 
 /// The release that runs. `kubeboot slot` records it at each boot, a live swap replaces it, and later services read it.
@@ -30,6 +31,24 @@ pub struct ActiveRelease {
     pub boot_count: u64,
     /// Releases that came before this one and could not be used, with the reason.
     pub skipped: Vec<SkippedRelease>,
+    /// During a minor upgrade: the release whose minor version the control plane behaves as.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emulated_version: Option<ReleaseVersion>,
+    /// During a minor upgrade: the earlier release from which the kubelet and kube-proxy run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubelet_version: Option<ReleaseVersion>,
+}
+
+impl ActiveRelease {
+    /// Whether this is a later OS image's factory release, which runs only because the machine's own is damaged.
+    pub fn is_last_resort(&self) -> bool {
+        self.location == ReleaseLocation::Factory && self.emulated_version.is_some()
+    }
+
+    /// Returns the version to which Kubernetes' version skew policy applies.
+    pub fn effective_version(&self) -> Result<ReleaseVersion, ReleaseVersionError> {
+        self.emulated_version.map_or_else(|| self.version.parse(), Ok)
+    }
 }
 
 /// Which dm-verity protects the release while it is in use.

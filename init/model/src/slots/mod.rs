@@ -20,25 +20,29 @@ pub use transition::{MAX_INTERRUPTIONS, SlotEvent, TRANSITIONS, Transition, Tran
 pub use unusable::{StagedFileState, UnusableReleaseError};
 
 use crate::certificates::UnixSeconds;
-use crate::release::ReleaseVersion;
 use crate::release::manifest::Digest;
 use crate::release::signature::KeyId;
+use crate::release::{ReleaseVersion, TargetVersion};
 use crate::upgrade::UpgradeOptions;
+use crate::upgrade::minor::{BeforeFinish, MinorUpgrade};
 
 /// The slots on `/var`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Slot {
     A,
     B,
+    /// The latest OS image that an upgrade has brought. It has the same states as a release.
+    Os,
 }
 
 impl Slot {
+    /// The slots for releases.
     pub const ALL: [Slot; 2] = [Slot::A, Slot::B];
 
     pub fn other(self) -> Slot {
         match self {
             Slot::A => Slot::B,
-            Slot::B => Slot::A,
+            Slot::B | Slot::Os => Slot::A,
         }
     }
 }
@@ -58,6 +62,7 @@ impl fmt::Display for Slot {
         f.pad(match self {
             Slot::A => "A",
             Slot::B => "B",
+            Slot::Os => "OS",
         })
     }
 }
@@ -107,7 +112,7 @@ impl SlotState {
 }
 
 /// Fields that a later release has added. The image's kubeboot writes the same table, and must not drop them.
-type LaterFields = BTreeMap<String, serde_json::Value>;
+pub(crate) type LaterFields = BTreeMap<String, serde_json::Value>;
 
 /// The release in a slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +120,7 @@ pub struct SlotContent {
     /// The release's digest; also the name of its file below [`crate::paths::RELEASES`].
     pub digest: Digest,
     /// For messages only: the version in the file's own manifest counts.
-    pub version: ReleaseVersion,
+    pub version: TargetVersion,
     pub state: SlotState,
     /// Why the release has this state.
     pub reason: String,
@@ -125,8 +130,12 @@ pub struct SlotContent {
     pub baseline: Option<BTreeSet<String>>,
     /// How many trials ended without a verdict.
     pub interruptions: u32,
-    /// The number of the boot during which a live trial committed the release, until a later boot has succeeded with it.
+    /// The number of the boot during which a live trial committed the release, until a later boot has succeeded with
+    /// it.
     pub unbooted_since: Option<u64>,
+    /// On a control plane: how far the upgrade to this release's minor version has come, until it is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub minor: Option<MinorUpgrade>,
     #[serde(flatten)]
     later_fields: LaterFields,
 }
@@ -137,7 +146,7 @@ pub struct HistoryEntry {
     /// Counts the entries from 1, because the clock may be set back.
     pub number: u64,
     pub time: UnixSeconds,
-    pub version: ReleaseVersion,
+    pub version: TargetVersion,
     pub digest: Digest,
     /// The state after the change.
     pub state: SlotState,
@@ -154,9 +163,13 @@ pub struct Slots {
     /// Why releases were condemned. Only a forced trial that the release passes removes its verdict. Each verdict
     /// takes a signed release, which bounds their number.
     pub verdicts: BTreeMap<Digest, HistoryEntry>,
-    /// The lowest release that may run on this machine's data. It never falls, and no commit raises it.
+    /// The lowest release that may run on this machine's data. The finish of a minor upgrade raises it, and only
+    /// restoring a snapshot from before that lowers it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lowest_allowed: Option<ReleaseVersion>,
+    /// What restoring a snapshot from before the latest finish returns to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_finish: Option<BeforeFinish>,
     /// The signing keys that committed releases have revoked.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked_keys: BTreeSet<KeyId>,
@@ -181,6 +194,11 @@ impl Slots {
     /// Returns the release that the machine is upgrading to. There is at most one.
     pub fn find_upgrade(&self) -> Option<(Slot, &SlotContent)> {
         self.slots.iter().find(|(_, content)| content.state.is_upgrading()).map(|(slot, content)| (*slot, content))
+    }
+
+    /// Returns the content of the slot at this location. The factory release has none.
+    pub fn find_content(&self, location: ReleaseLocation) -> Option<&SlotContent> {
+        self.slots.iter().find(|(slot, _)| location == ReleaseLocation::Slot(**slot)).map(|(_, content)| content)
     }
 
     /// Returns the slot for the next release: never the one that runs.

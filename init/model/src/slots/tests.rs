@@ -194,6 +194,7 @@ impl SimulatedMachine {
 
     fn supervise(&mut self, is_disturbed: bool) {
         let (slot, event) = match choose_task(&self.slots, self.active) {
+            Some(SupervisorTask::AdvanceMinor(_)) => unreachable!("no release of this test has another minor version"),
             None => return,
             Some(SupervisorTask::Return(_)) => return self.return_to(list_committed_releases(&self.slots)[0].0),
             Some(SupervisorTask::BeginTrial(slot)) => {
@@ -204,7 +205,7 @@ impl SimulatedMachine {
                 (slot, Interrupt)
             }
             Some(SupervisorTask::JudgeTrial(slot)) => {
-                (slot, if self.slots.slots[&slot].version.build % 2 == 1 { Fail } else { Commit })
+                (slot, if self.slots.slots[&slot].version.as_release().unwrap().build % 2 == 1 { Fail } else { Commit })
             }
             Some(SupervisorTask::JudgeSuspect(slot)) => (slot, Condemn),
         };

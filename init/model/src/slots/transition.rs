@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::certificates::UnixSeconds;
-use crate::release::ReleaseVersion;
+use crate::release::TargetVersion;
 use crate::release::manifest::Digest;
 use crate::slots::SlotState::{Committed, Condemned, Damaged, NextBoot, Pending, Staged, Suspect, Trial};
 use crate::slots::{HistoryEntry, Slot, SlotContent, SlotState, Slots};
@@ -61,9 +61,9 @@ pub const TRANSITIONS: [Transition; 10] = [
     allow(SlotEvent::Commit, &[Trial], Committed, "all health checks have kept passing"),
     allow(
         SlotEvent::Fail,
-        &[Trial, Committed],
+        &[NextBoot, Trial, Committed],
         Suspect,
-        "a health check or the release's first boot fails, and the surroundings don't explain it",
+        "a health check or the first boot fails, and the surroundings don't explain it",
     ),
     allow(SlotEvent::Condemn, &[Suspect], Condemned, "the committed release passes the same checks"),
     allow(SlotEvent::Interrupt, &[NextBoot, Trial, Suspect], Pending, "a trial ends without a verdict"),
@@ -90,7 +90,7 @@ pub enum TransitionError {
     #[error("slot {0} no longer holds this release")]
     Replaced(Slot),
     #[error("the upgrade to {0} has not ended")]
-    UpgradeRunning(ReleaseVersion),
+    UpgradeRunning(TargetVersion),
     #[error("the release was condemned: {0}")]
     Condemned(String),
 }
@@ -101,7 +101,7 @@ impl Slots {
         &mut self,
         slot: Slot,
         digest: Digest,
-        version: ReleaseVersion,
+        version: TargetVersion,
         options: UpgradeOptions,
     ) -> Result<(), TransitionError> {
         self.ensure_may_try(digest, &options)?;
@@ -115,10 +115,28 @@ impl Slots {
             baseline: None,
             interruptions: 0,
             unbooted_since: None,
+            minor: None,
             later_fields,
         };
         self.slots.insert(slot, content);
         self.update_current();
+        Ok(())
+    }
+
+    /// Enters a copy of the factory release as committed, because the next OS image has another one.
+    pub fn adopt_factory_release(
+        &mut self,
+        slot: Slot,
+        digest: Digest,
+        version: TargetVersion,
+    ) -> Result<(), TransitionError> {
+        // The machine runs this release now, whatever an earlier copy's verdict was.
+        self.verdicts.remove(&digest);
+        self.stage_release(slot, digest, version, UpgradeOptions::DEFAULT)?;
+        self.slots.entry(slot).and_modify(|content| {
+            (content.state, content.reason) = (Committed, "a copy of an OS image's factory release".to_owned());
+        });
+        self.current = Some(slot);
         Ok(())
     }
 
@@ -141,7 +159,7 @@ impl Slots {
         match event {
             SlotEvent::Request => self.ensure_may_try(digest, &content.options)?,
             SlotEvent::Commit => {
-                self.current = Some(slot);
+                self.current = if slot == Slot::Os { self.current } else { Some(slot) };
                 self.verdicts.remove(&digest);
             }
             SlotEvent::Condemn | SlotEvent::RollBack => _ = self.verdicts.insert(digest, entry.clone()),

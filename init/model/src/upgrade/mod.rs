@@ -1,15 +1,21 @@
 //! The decisions of one machine's upgrade (`docs/upgrade.md`), in the order in which it needs them:
 //!
 //! 1. [`source`]: where the release comes from.
-//! 2. [`plan`]: what would happen, and which rules refuse it.
+//! 2. [`plan`]: what would happen, and which [`rules`] refuse it.
 //! 3. [`choose_task`]: what the supervisor does next.
 //! 4. [`swap`]: the steps that replace a running node's programs.
 //! 5. [`checks`] and [`surroundings`]: what a trial observes.
 //! 6. [`trial`]: the verdict.
 //! 7. [`status`]: what admins are told.
+//!
+//! [`minor`] and [`os_image`] have what is special about those upgrades. [`crate::cluster_upgrade`] orders the
+//! machines.
 
 pub mod checks;
+pub mod minor;
+pub mod os_image;
 pub mod plan;
+pub mod rules;
 pub mod source;
 pub mod status;
 pub mod surroundings;
@@ -33,12 +39,30 @@ pub struct UpgradeOptions {
     pub timeout: u32,
     /// How long pods may take to move before a reboot; none: they are not evicted.
     pub drain_timeout: Option<u32>,
+    /// Whether the kubelet's minor version changes, for which pods move as before a reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub changes_kubelet_minor: bool,
+    /// In an upgrade of the cluster: the number of the upgrade lease without which the machine does not go on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<u64>,
 }
 
 impl UpgradeOptions {
     /// The timeout ends before Kubernetes evicts the pods of a node that is not Ready, which takes 300 s.
-    pub const DEFAULT: Self =
-        UpgradeOptions { reboot: false, force: false, hold: 60, timeout: 240, drain_timeout: Some(300) };
+    pub const DEFAULT: Self = UpgradeOptions {
+        reboot: false,
+        force: false,
+        hold: 60,
+        timeout: 240,
+        drain_timeout: Some(300),
+        changes_kubelet_minor: false,
+        lease: None,
+    };
+
+    /// Whether an unhealthy node or etcd is accepted. An upgrade of the cluster never accepts that.
+    pub fn waives_health(&self) -> bool {
+        self.force && self.lease.is_none()
+    }
 }
 
 /// What the supervisor does next.
@@ -52,12 +76,19 @@ pub enum SupervisorTask {
     RecordInterruption(Slot),
     /// Find out whether the committed release passes the checks that the suspect failed.
     JudgeSuspect(Slot),
+    /// Take the step of a minor upgrade that the cluster has ordered.
+    AdvanceMinor(Slot),
 }
 
 /// Compares the slot table with the release that runs. Nothing else is needed to continue after a power cut.
 pub fn choose_task(slots: &Slots, active: ReleaseLocation) -> Option<SupervisorTask> {
     if let ReleaseLocation::Slot(slot) = active {
         match slots.state(slot) {
+            Some(SlotState::Committed)
+                if slots.slots[&slot].minor.as_ref().is_some_and(|it| it.requested.is_some()) =>
+            {
+                return Some(SupervisorTask::AdvanceMinor(slot));
+            }
             Some(SlotState::Committed) => {}
             Some(SlotState::Trial) => return Some(SupervisorTask::JudgeTrial(slot)),
             _ => return Some(SupervisorTask::Return(slot)),
@@ -71,9 +102,15 @@ pub fn choose_task(slots: &Slots, active: ReleaseLocation) -> Option<SupervisorT
     })
 }
 
-/// Decides what `kubeboot rollback` does: it ends an upgrade that has not ended, and otherwise leaves the release that
-/// runs. None if that is the factory release.
+/// Decides what `kubeboot rollback` does: it ends an upgrade that has not ended, and otherwise leaves the OS image or
+/// the release that runs, whichever came last. None if that is the factory release.
 pub fn choose_rollback(slots: &Slots, active: ReleaseLocation) -> Option<(Slot, SlotEvent)> {
+    let find_commit = |location| {
+        let content = slots.find_content(location).filter(|content| content.state == SlotState::Committed)?;
+        slots.history.iter().rposition(|entry| entry.digest == content.digest)
+    };
+    let os_image = ReleaseLocation::Slot(Slot::Os);
+    let active = if find_commit(os_image) > find_commit(active) { os_image } else { active };
     match (slots.find_upgrade().map(|(slot, content)| (slot, content.state)), active) {
         (Some((slot, SlotState::Pending | SlotState::NextBoot)), _) => Some((slot, SlotEvent::Cancel)),
         (Some((slot, _)), _) | (None, ReleaseLocation::Slot(slot)) => Some((slot, SlotEvent::RollBack)),

@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_records::objects::format_time;
 use crate::preflight::format_size;
-use crate::release::compatibility::{IncompatibleReleaseError, StagingContext, find_staging_errors};
+use crate::release::compatibility::StagingContext;
 use crate::release::manifest::Digest;
 use crate::release::signature::KeyId;
-use crate::release::{ReleaseVersion, VerifiedRelease};
-use crate::slots::{ActiveRelease, Slot, SlotState, Slots};
+use crate::release::{ReleaseVersion, TargetVersion, VerifiedRelease};
+use crate::slots::{ActiveRelease, ReleaseLocation, Slot, SlotState, Slots};
+use crate::upgrade::os_image::{RunningOsImage, choose_os_image_task};
+use crate::upgrade::rules::{self, Refusal, refuse};
 use crate::upgrade::surroundings::DiskSpace;
 use crate::upgrade::{UpgradeOptions, choose_task};
 
@@ -17,6 +18,13 @@ use crate::upgrade::{UpgradeOptions, choose_task};
 pub struct UpgradeFacts {
     pub slots: Slots,
     pub active: ActiveRelease,
+    /// The file of the active release.
+    pub running: VerifiedRelease,
+    pub os_image: RunningOsImage,
+    /// What the cluster is being upgraded to.
+    pub cluster_upgrade: Option<TargetVersion>,
+    /// On a worker: the oldest version that a control plane behaves as.
+    pub oldest_api_server: Option<ReleaseVersion>,
     pub staging: StagingContext,
     /// The programs that run from the release.
     pub programs: Vec<&'static str>,
@@ -31,14 +39,18 @@ pub struct UpgradeFacts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct UpgradePlan {
-    pub from: ReleaseVersion,
-    pub to: ReleaseVersion,
+    pub from: TargetVersion,
+    pub to: TargetVersion,
     pub digest: Digest,
     /// Whether the machine already runs this release, committed. Nothing happens then.
     pub is_up_to_date: bool,
     pub slot: Slot,
     /// The earlier committed release that loses its slot.
-    pub overwrites: Option<ReleaseVersion>,
+    pub overwrites: Option<TargetVersion>,
+    /// On a control plane that gets the next minor version: the release that it keeps behaving as.
+    pub emulated_version: Option<ReleaseVersion>,
+    /// An OS image's factory release, if it is newer than the release in use.
+    pub newer_factory_release: Option<ReleaseVersion>,
     /// The admin's options, with a reboot if the release needs one.
     pub options: UpgradeOptions,
     pub restarts: Vec<String>,
@@ -49,42 +61,47 @@ pub struct UpgradePlan {
     pub refusals: Vec<Refusal>,
 }
 
-/// A rule that forbids the upgrade. `docs/upgrade.md` lists the rules.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
-    pub rule: String,
-    /// What was found, and the fix.
-    pub reason: String,
-}
-
-fn refuse(rule: &str, reason: impl ToString) -> Refusal {
-    Refusal { rule: rule.to_owned(), reason: reason.to_string() }
-}
-
-/// Plans the upgrade to a genuine release.
+/// Plans the upgrade to a genuine release or OS image.
 pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &UpgradeFacts) -> UpgradePlan {
-    let slot = facts.slots.choose_free_slot(facts.active.location);
-    let is_idle = choose_task(&facts.slots, facts.active.location).is_none();
-    let overwritten = facts.slots.slots.get(&slot).filter(|content| content.state == SlotState::Committed);
+    let (manifest, running) = (&release.manifest, facts.staging.running);
+    let (is_os_image, is_control_plane) = (manifest.os_image.is_some(), facts.snapshot_length.is_some());
+    let slot = if is_os_image { Slot::Os } else { facts.slots.choose_free_slot(facts.active.location) };
+    let is_idle = choose_task(&facts.slots, facts.active.location).is_none()
+        && choose_os_image_task(&facts.slots, facts.os_image.version()).is_none();
+    let overwritten = facts.slots.slots.get(&slot).filter(|it| it.state == SlotState::Committed && !is_os_image);
+    let emulates = !is_os_image && is_control_plane && manifest.version.minor > running.minor;
+    let kubelet = facts.active.kubelet_version.unwrap_or(running);
+    let copies_factory = is_os_image && facts.active.location == ReleaseLocation::Factory;
+    let to = manifest.target_version();
     let mut plan = UpgradePlan {
-        from: facts.staging.running,
-        to: release.manifest.version,
+        from: if is_os_image { facts.os_image.version() } else { TargetVersion::Release(running) },
+        to,
         digest: release.digest,
-        is_up_to_date: is_idle && release.digest == facts.active.digest,
+        is_up_to_date: is_idle
+            && ((release.digest == facts.active.digest && !facts.active.is_last_resort())
+                || to == facts.os_image.version()),
         slot,
         overwrites: overwritten.map(|content| content.version),
-        options: UpgradeOptions { reboot: options.reboot || release.manifest.needs_reboot, ..options },
+        emulated_version: emulates.then_some(running),
+        newer_factory_release: Some(manifest.version).filter(|factory| is_os_image && *factory > running),
+        options: UpgradeOptions {
+            reboot: options.reboot || manifest.needs_reboot || is_os_image,
+            changes_kubelet_minor: !is_os_image && !emulates && manifest.version.minor != kubelet.minor,
+            ..options
+        },
         restarts: facts.programs.iter().map(ToString::to_string).collect(),
-        takes_snapshot: facts.snapshot_length.is_some(),
-        revoked_keys: release.manifest.revoked_keys.clone(),
-        needed_bytes: release.length + facts.snapshot_length.unwrap_or_default(),
+        takes_snapshot: is_control_plane,
+        revoked_keys: manifest.revoked_keys.clone(),
+        needed_bytes: release.length
+            + facts.snapshot_length.unwrap_or_default()
+            + if copies_factory { facts.running.length } else { 0 },
         spare_bytes: facts.disk.spare(),
         refusals: Vec::new(),
     };
     if plan.is_up_to_date {
         return plan;
     }
-    plan.refusals = check_release(release, facts);
+    plan.refusals = rules::check_release(release, &options, facts);
     if !is_idle {
         let fix = "wait for it (kubeboot release list), or end an upgrade with: kubeboot rollback";
         plan.refusals.push(refuse("one-at-a-time", format!("an upgrade or a rollback has not ended. Fix: {fix}")));
@@ -94,66 +111,29 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
         plan.refusals.push(refuse("disk-space", reason));
     }
     if !options.force {
-        plan.refusals.extend(check_waivable_rules(release, facts));
+        plan.refusals.extend(rules::check_waivable_rules(release, facts));
     }
     plan
-}
-
-/// Checks the rules about the release that nobody can waive.
-fn check_release(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
-    let mut errors = find_staging_errors(&release.manifest, &facts.staging);
-    errors.extend(facts.slots.revoked_keys.get(&release.key).copied().map(IncompatibleReleaseError::RevokedKey));
-    let name_rule = |error: &IncompatibleReleaseError| match error {
-        IncompatibleReleaseError::Expired { .. } => "expiry",
-        IncompatibleReleaseError::OsLevel { .. } => "os-level",
-        IncompatibleReleaseError::SkipsRelease { .. } => "upgradable-from",
-        IncompatibleReleaseError::BelowLowestAllowed { .. } => "lowest-allowed",
-        IncompatibleReleaseError::RevokedKey(_) => "revoked-key",
-    };
-    let mut refusals: Vec<_> = errors.iter().map(|error| refuse(name_rule(error), error)).collect();
-    if release.manifest.revoked_keys.contains(&release.key) {
-        let reason = format!("the release revokes its own key {}. Fix: sign it with another key", release.key);
-        refusals.push(refuse("revoked-key", reason));
-    }
-    let (running, new) = (facts.staging.running, release.manifest.version);
-    if (new.major, new.minor) != (running.major, running.minor) {
-        let reason = format!(
-            "one machine can't change its minor version of Kubernetes alone. Fix: use a release of {}.{}",
-            running.major, running.minor
-        );
-        refusals.push(refuse("kubernetes-minor", reason));
-    }
-    refusals
-}
-
-fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
-    let (running, new) = (facts.staging.running, release.manifest.version);
-    let verdict = facts.slots.verdicts.get(&release.digest).map(|verdict| {
-        let time = format_time(verdict.time);
-        ("condemned", format!("this release was condemned at {time}: {}", verdict.reason), "use another release")
-    });
-    let downgrade =
-        (new < running).then(|| ("downgrade", format!("{new} is older than {running}"), "use kubeboot rollback"));
-    let etcd = facts.etcd_problem.clone().map(|problem| ("etcd-health", problem, "repair etcd first"));
-    let broken = [verdict, downgrade, etcd].into_iter().flatten();
-    broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force"))).collect()
 }
 
 impl UpgradePlan {
     /// Formats the plan for people, without the refusals.
     pub fn render(&self) -> String {
         if self.is_up_to_date {
-            return format!("This machine already runs release {} ({}).\n", self.to, self.digest.abbreviate());
+            return format!("This machine already runs {}.\n", self.to);
         }
         let UpgradeOptions { reboot, hold, timeout, drain_timeout, .. } = self.options;
-        let pods = match (reboot, drain_timeout) {
-            (false, _) => "keep running; CoreDNS restarts".to_owned(),
-            (true, Some(seconds)) => format!("are evicted within {seconds} s, unless this is the only node"),
+        let pods = match (reboot, drain_timeout.filter(|_| reboot || self.options.changes_kubelet_minor)) {
+            (false, None) => "keep running; CoreDNS restarts".to_owned(),
+            (_, Some(seconds)) => format!("are evicted within {seconds} s, unless this is the only node"),
             (true, None) => "stop with the machine".to_owned(),
         };
         let overwrites = self.overwrites.map(|version| format!(", in place of {version}")).unwrap_or_default();
         let mut lines = vec![
-            ("release", format!("{} to {} ({})", self.from, self.to, self.digest.abbreviate())),
+            (
+                if self.slot == Slot::Os { "OS image" } else { "release" },
+                format!("{} to {} ({})", self.from, self.to, self.digest.abbreviate()),
+            ),
             ("slot", format!("{}{overwrites}", self.slot)),
             if reboot { ("reboots", "the machine".to_owned()) } else { ("restarts", self.restarts.join(", ")) },
             ("pods", pods),
@@ -162,6 +142,7 @@ impl UpgradePlan {
         ];
         let etcd = "a snapshot comes first; this machine's API server is away until it has started again";
         lines.extend(self.takes_snapshot.then(|| ("etcd", etcd.to_owned())));
+        lines.extend(self.newer_factory_release.map(|version| ("next", offer_factory_release(version))));
         lines.extend(self.revoked_keys.iter().map(|key| ("revokes", format!("the signing key {key}, for good"))));
         lines.iter().map(|(name, value)| format!("{name:<9} {value}\n")).collect()
     }
@@ -171,8 +152,13 @@ impl UpgradePlan {
     }
 }
 
+pub(crate) fn offer_factory_release(version: ReleaseVersion) -> String {
+    format!("the release in use goes on. The image's own is newer: upgrade to {version} afterwards")
+}
+
 #[cfg(test)]
 mod tests {
+    use crate::release::manifest::OsImageInfo;
     use crate::release::sample;
     use crate::slots::SlotEvent;
     use crate::upgrade::plan::*;
@@ -182,29 +168,43 @@ mod tests {
     fn plan_after(change: Change, force: bool) -> UpgradePlan {
         let (manifest, key) = (sample::manifest(), sample::keys().ids()[0]);
         let (running, lowest_allowed) = ("1.37.2-2".parse().unwrap(), Some("1.37.1-0".parse().unwrap()));
+        let mut release = VerifiedRelease { manifest, digest: Digest([1; 32]), key, length: 130 << 20 };
         let mut facts = UpgradeFacts {
+            running: release.clone(),
+            os_image: RunningOsImage {
+                info: OsImageInfo { version: 1, ..OsImageInfo::default() },
+                has_boot_loader: true,
+            },
+            cluster_upgrade: None,
+            oldest_api_server: None,
             slots: Slots::default(),
             active: crate::facts::sample::active_release(),
-            staging: StagingContext { now: manifest.created, os_level: 1, running, lowest_allowed },
+            staging: StagingContext { now: release.manifest.created, os_level: 1, running, lowest_allowed },
             programs: vec!["containerd", "kubelet"],
             disk: DiskSpace { available: 5 << 30, total: 8 << 30 },
             snapshot_length: Some(20 << 20),
             etcd_problem: None,
         };
-        let mut release = VerifiedRelease { manifest, digest: Digest([1; 32]), key, length: 130 << 20 };
         change(&mut release, &mut facts);
         plan_upgrade(&release, UpgradeOptions { force, ..UpgradeOptions::DEFAULT }, &facts)
     }
 
+    fn make_os_image(release: &mut VerifiedRelease) -> &mut OsImageInfo {
+        let keys = vec![release.key];
+        release.manifest.os_image.insert(OsImageInfo { level: 1, version: 2, keys, ..OsImageInfo::default() })
+    }
+
     fn apply_events(release: &VerifiedRelease, slots: &mut Slots, events: &[SlotEvent]) {
-        slots.stage_release(Slot::A, release.digest, release.manifest.version, UpgradeOptions::DEFAULT).unwrap();
+        slots
+            .stage_release(Slot::A, release.digest, release.manifest.target_version(), UpgradeOptions::DEFAULT)
+            .unwrap();
         events.iter().for_each(|event| slots.apply_event((Slot::A, release.digest), *event, "it hung", 0).unwrap());
     }
 
     #[test]
-    fn each_rule_refuses_and_force_waives_only_three() {
+    fn each_rule_refuses_and_force_waives_only_four() {
         use SlotEvent::{Request, RollBack, Start};
-        let cases: [(&str, bool, Change); 12] = [
+        let cases: [(&str, bool, Change); 20] = [
             ("expiry", false, |_, facts| facts.staging.now = facts.staging.now.plus_days(366)),
             ("os-level", false, |_, facts| facts.staging.os_level = 3),
             ("upgradable-from", false, |release, _| release.manifest.upgradable_from = release.manifest.version),
@@ -214,6 +214,20 @@ mod tests {
             ("kubernetes-minor", false, |release, _| release.manifest.version.minor += 1),
             ("one-at-a-time", false, |release, facts| apply_events(release, &mut facts.slots, &[Request])),
             ("disk-space", false, |_, facts| facts.disk.available = (1024 + 140) << 20),
+            ("etcd-minor", false, |release, _| _ = release.manifest.components.insert("etcd".into(), "3.7.0".into())),
+            ("unfinished-minor", false, |release, facts| {
+                make_os_image(release);
+                facts.active.emulated_version = "1.36.3-1".parse().ok();
+            }),
+            ("os-version", false, |release, _| make_os_image(release).version = 0),
+            ("os-platform", false, |release, _| make_os_image(release).platform = "metal".into()),
+            ("os-keeps-release", false, |release, _| make_os_image(release).level = 9),
+            ("os-keeps-release", false, |release, _| make_os_image(release).keys.clear()),
+            ("boot-loader", false, |release, facts| {
+                make_os_image(release);
+                facts.os_image.has_boot_loader = false;
+            }),
+            ("cluster-upgrade", true, |_, facts| facts.cluster_upgrade = "1.37.2-9".parse().ok()),
             ("condemned", true, |release, facts| apply_events(release, &mut facts.slots, &[Request, Start, RollBack])),
             ("downgrade", true, |release, _| release.manifest.version.build = 1),
             ("etcd-health", true, |_, facts| facts.etcd_problem = Some("cp-2 does not answer".into())),

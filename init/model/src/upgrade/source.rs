@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::release::channel::is_version_prefix;
+
 /// Where a node reads a release from.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -13,8 +15,21 @@ pub enum ReleaseSource {
     Upload {
         length: u64,
     },
+    /// `http://`, `https://`, or `oci://` for an artifact in a registry.
     Url(String),
     Volume(VolumeFile),
+    /// A version, or its beginning, in the cluster's channel.
+    Version(String),
+}
+
+impl ReleaseSource {
+    /// Recognizes the sources on the network.
+    pub fn parse_remote(text: &str) -> Option<Self> {
+        match text.split_once("://") {
+            Some(("http" | "https" | "oci", _)) => Some(ReleaseSource::Url(text.to_owned())),
+            _ => is_version_prefix(text).then(|| ReleaseSource::Version(text.to_owned())),
+        }
+    }
 }
 
 /// Leaves out URLs, because every part of one may be a credential.
@@ -23,6 +38,7 @@ impl fmt::Debug for ReleaseSource {
         match self {
             ReleaseSource::Upload { .. } => f.write_str("FILE"),
             ReleaseSource::Url(_) => f.write_str("URL"),
+            ReleaseSource::Version(version) => write!(f, "{}", version.escape_debug()),
             ReleaseSource::Volume(file) => write!(f, "{file}"),
         }
     }

@@ -6,8 +6,12 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_records::objects::format_time;
+use crate::release::TargetVersion;
+use crate::release::manifest::Digest;
 use crate::slots::{ActiveRelease, HistoryEntry, Slot, SlotState, Slots};
 use crate::upgrade::choose_task;
+use crate::upgrade::minor::{MinorStep, MinorUpgrade};
+use crate::upgrade::os_image::{RunningOsImage, choose_os_image_task};
 
 /// What the supervisor is doing: the contents of [`crate::paths::UPGRADE_PROGRESS`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +31,8 @@ pub struct UpgradeProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseStatus {
     pub active: ActiveRelease,
+    #[serde(default)]
+    pub os_image: RunningOsImage,
     pub table: Slots,
     pub progress: UpgradeProgress,
 }
@@ -34,7 +40,18 @@ pub struct ReleaseStatus {
 impl ReleaseStatus {
     /// Whether the machine runs a committed release, and has nothing left to do.
     pub fn is_settled(&self) -> bool {
-        choose_task(&self.table, self.active.location).is_none() && self.progress.activity.is_none()
+        choose_task(&self.table, self.active.location).is_none()
+            && choose_os_image_task(&self.table, self.os_image.version()).is_none()
+            && self.progress.activity.is_none()
+    }
+
+    /// Whether this release or OS image runs.
+    pub fn runs(&self, version: TargetVersion, digest: Digest) -> bool {
+        (self.active.digest == digest && !self.active.is_last_resort()) || self.os_image.version() == version
+    }
+
+    pub fn find_minor_upgrade(&self) -> Option<&MinorUpgrade> {
+        self.table.find_content(self.active.location)?.minor.as_ref()
     }
 }
 
@@ -59,13 +76,17 @@ impl fmt::Display for HistoryEntry {
 /// Formats the slots, and what the supervisor is doing.
 pub fn render_slots(slots: &Slots, progress: &UpgradeProgress) -> String {
     let mut lines = Vec::new();
-    for slot in Slot::ALL {
+    for slot in Slot::ALL.into_iter().chain(slots.state(Slot::Os).map(|_| Slot::Os)) {
         let Some(content) = slots.slots.get(&slot) else {
             lines.push((slot.to_string(), "empty".to_owned()));
             continue;
         };
         let digest = content.digest.abbreviate();
         lines.push((slot.to_string(), format!("{} ({digest}) {}: {}", content.version, content.state, content.reason)));
+        if let Some(minor) = content.minor.as_ref().filter(|_| content.state == SlotState::Committed) {
+            let verb = if minor.step == MinorStep::Emulated { "has the behaviour and" } else { "has" };
+            lines.push((String::new(), format!("{verb} the kubelet of {}", minor.previous)));
+        }
         lines.extend(suggest_fix(content.state).map(|fix| (String::new(), format!("Fix: {fix}"))));
     }
     let lowest = slots.lowest_allowed.map(|version| format!("{version}: no older release runs on this machine's data"));

@@ -1,6 +1,8 @@
-//! The admin requests that upgrade, restart or back up the machine that receives them.
+//! The admin requests that upgrade, restart or back up the machine that receives them, or upgrade its cluster.
 
 use model::certificates::UnixSeconds;
+use model::cluster_upgrade::commands::UpgradeCommand;
+use model::cluster_upgrade::plan::ClusterPlan;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::facts::find_rfc1123_problem;
 use model::upgrade::UpgradeOptions;
@@ -24,7 +26,14 @@ pub enum MaintenanceRequest {
         plan_only: bool,
         /// The admin's clock. A node whose own clock was set back still refuses an expired release.
         now: UnixSeconds,
+        /// Whether the control plane stores the file and starts the upgrade of all nodes instead.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        cluster: bool,
     },
+    /// Answer: [`model::cluster_upgrade::view::ClusterUpgradeView`].
+    UpgradeStatus {},
+    /// Answer: as for `UpgradeStatus`.
+    SteerUpgrade { command: UpgradeCommand },
     /// Answer: [`model::upgrade::status::ReleaseStatus`].
     Rollback { reboot: bool, force: bool },
     /// Answer: [`model::upgrade::status::ReleaseStatus`].
@@ -38,7 +47,11 @@ pub enum MaintenanceRequest {
     /// Answer: the list of all snapshots.
     EtcdList {},
     /// Answer: `{"restored": …}`. The machine reboots.
-    EtcdRestore { snapshot: String },
+    EtcdRestore {
+        snapshot: String,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        discard_newer_data: bool,
+    },
     /// Answer: a tar archive, encrypted with age.
     Backup {},
 }
@@ -57,32 +70,51 @@ pub enum NodeAction {
 #[serde(rename_all = "kebab-case")]
 pub enum UpgradeMessage {
     Plan(UpgradePlan),
+    ClusterPlan(ClusterPlan),
     /// How many bytes the node has verified.
     Progress {
         done: u64,
         total: u64,
     },
-    /// The trial is requested. Contains the number of this entry in the history.
+    /// The trial or the rollout is requested. Contains the number of this entry in the history.
     Requested(u64),
 }
 
 impl MaintenanceRequest {
     pub fn is_allowed_on_workers(&self) -> bool {
-        !matches!(self, Self::EtcdSnapshot {} | Self::EtcdList {} | Self::EtcdRestore { .. } | Self::Backup {})
+        !self.changes_cluster_upgrade()
+            && !matches!(self, Self::EtcdSnapshot {} | Self::EtcdList {} | Self::EtcdRestore { .. } | Self::Backup {})
+    }
+
+    pub(super) fn changes_cluster_upgrade(&self) -> bool {
+        matches!(self, Self::Upgrade { cluster: true, .. } | Self::SteerUpgrade { .. })
     }
 
     /// Returns the command that sends this request, for logs and suggestions.
     pub fn command_line(&self) -> String {
         let flag = |name: &'static str, is_set: bool| if is_set { name } else { "" };
         match self {
-            Self::Upgrade { source, options, plan_only, .. } => {
-                let flags =
-                    [flag(" --plan", *plan_only), flag(" --reboot", options.reboot), flag(" --force", options.force)];
+            Self::Upgrade { source, options, plan_only, cluster, .. } => {
+                let flags = [
+                    flag(" --cluster", *cluster),
+                    flag(" --plan", *plan_only),
+                    flag(" --reboot", options.reboot),
+                    flag(" --force", options.force),
+                ];
                 format!("upgrade {source:?}{}", flags.concat())
             }
             Self::Rollback { reboot, force } => {
                 format!("rollback{}{}", flag(" --reboot", *reboot), flag(" --force", *force))
             }
+            Self::UpgradeStatus {} => "upgrade status".to_owned(),
+            Self::SteerUpgrade { command } => String::from(match command {
+                UpgradeCommand::Pause => "upgrade pause",
+                UpgradeCommand::Resume => "upgrade resume",
+                UpgradeCommand::Finish => "upgrade finish",
+                UpgradeCommand::RollBack => "rollback --cluster",
+                UpgradeCommand::Override { .. } => "upgrade override",
+                UpgradeCommand::Configure(_) => "upgrade configure",
+            }),
             Self::ReleaseList {} => "release list".to_owned(),
             Self::ReleaseVerify {} => "release verify".to_owned(),
             Self::Node { name, action, force, .. } => {
@@ -90,13 +122,16 @@ impl MaintenanceRequest {
             }
             Self::EtcdSnapshot {} => "etcd snapshot".to_owned(),
             Self::EtcdList {} => "etcd list".to_owned(),
-            Self::EtcdRestore { snapshot } => format!("etcd restore {snapshot}"),
+            Self::EtcdRestore { snapshot, .. } => format!("etcd restore {snapshot}"),
             Self::Backup {} => "backup".to_owned(),
         }
     }
 
     pub fn failure_summary(&self) -> &'static str {
         match self {
+            Self::Upgrade { cluster: true, .. } => "The cluster was not upgraded",
+            Self::UpgradeStatus {} => "The cluster's upgrade can't be shown",
+            Self::SteerUpgrade { .. } => "The cluster's upgrade was not changed",
             Self::Upgrade { .. } => "The machine was not upgraded",
             Self::Rollback { .. } => "The machine was not rolled back",
             Self::ReleaseList {} => "The releases can't be listed",
@@ -125,10 +160,13 @@ impl MaintenanceRequest {
             {
                 Err((format!("pods have 1 to {MAX_DRAIN_TIMEOUT} s to move"), "give another --drain-timeout."))
             }
+            Self::Upgrade { options: UpgradeOptions { lease: Some(_), .. }, .. } => {
+                Err(("only the cluster grants an upgrade lease".to_owned(), "add --cluster."))
+            }
             Self::Node { name, .. } if find_rfc1123_problem(name).is_some() => {
                 Err(("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"))
             }
-            Self::EtcdRestore { snapshot } if parse_snapshot_number(snapshot).is_none() => Err((
+            Self::EtcdRestore { snapshot, .. } if parse_snapshot_number(snapshot).is_none() => Err((
                 "expected the name of a snapshot, such as upgrade-7".to_owned(),
                 "take it from: kubeboot etcd list",
             )),
@@ -146,7 +184,13 @@ mod tests {
 
     fn build_upgrade(length: u64, hold: u32) -> AdminRequest {
         let (source, options) = (ReleaseSource::Upload { length }, UpgradeOptions { hold, ..UpgradeOptions::DEFAULT });
-        AdminRequest::Maintenance(MaintenanceRequest::Upgrade { source, options, plan_only: false, now: 0 })
+        AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
+            source,
+            options,
+            plan_only: false,
+            now: 0,
+            cluster: false,
+        })
     }
 
     #[test]
@@ -154,7 +198,13 @@ mod tests {
         let send = |request: &AdminRequest| parse_request(&ClientExchange::start(request, 0).unwrap().1);
         assert_eq!(send(&build_upgrade(1, 60)), Ok(build_upgrade(1, 60)));
         assert!(send(&build_upgrade(1, 0)).is_err());
-        assert!(send(&AdminRequest::Maintenance(MaintenanceRequest::EtcdRestore { snapshot: "../x".into() })).is_err());
+        assert!(
+            send(&AdminRequest::Maintenance(MaintenanceRequest::EtcdRestore {
+                discard_newer_data: false,
+                snapshot: "../x".into()
+            }))
+            .is_err()
+        );
     }
 
     #[test]

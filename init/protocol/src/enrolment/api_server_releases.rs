@@ -1,13 +1,13 @@
 //! Determines the releases of the cluster's API servers from the Node objects of its control planes.
 //!
-//! Asking each API server for its version would need permissions and would miss those that are off. A control
-//! plane's kubelet has the same release as its API server, and its Node still shows the version while the machine
-//! is off. Such a machine may come back with that release, so it counts. Only the Nodes of control planes are
-//! read: a worker can write any version into the status of its own Node, but it can't label itself as a control
-//! plane.
+//! Asking each API server for its version would need permissions and would miss those that are off. A control plane
+//! reports in its Node which version it behaves as; until it has, its kubelet's version counts. A machine that is off
+//! may come back with that version, so it counts too. Only the Nodes of control planes are read: a worker can write any
+//! version into its own Node, but it can't label itself as a control plane.
 
 use std::fmt;
 
+use model::cluster_upgrade::report::NodeReport;
 use model::release::ReleaseVersion;
 use serde_json::Value;
 
@@ -48,7 +48,10 @@ pub fn list_other_control_planes(own: ReleaseVersion, own_name: &str, nodes: &Va
     let items = nodes.get("items").and_then(Value::as_array).into_iter().flatten().take(MAX_CONTROL_PLANES);
     let others = items.filter_map(|node| {
         let name = node.pointer("/metadata/name")?.as_str()?;
-        let release = parse_kubelet_version(node.pointer("/status/nodeInfo/kubeletVersion")?.as_str()?, own)?;
+        let release = match NodeReport::from_node(node) {
+            Some(report) => report.effective_version,
+            None => parse_kubelet_version(node.pointer("/status/nodeInfo/kubeletVersion")?.as_str()?, own)?,
+        };
         (name != own_name).then(|| (name.to_owned(), release))
     });
     others.collect()

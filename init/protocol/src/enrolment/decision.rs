@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use model::certificates::UnixSeconds;
 use model::certificates::expiry::BACKDATE;
 use model::cluster_records::{BOOTSTRAP_WINDOW, NodeRecord, TokenOrigin, TokenRecord};
+use model::cluster_upgrade::plan::MAX_KUBELET_MINOR_SKEW;
 use model::facts::find_rfc1123_problem;
 use model::release::ReleaseVersion;
 use model::settings::Cidr;
@@ -24,8 +25,6 @@ use crate::enrolment::rejection_reason::{BootstrapWindowEnd, JoinTokenError, Rej
 /// that ask for the time at boot.
 pub const MAX_CLOCK_SKEW: u64 = 10 * 60;
 const _: () = assert!(MAX_CLOCK_SKEW < BACKDATE);
-/// How many minor versions a kubelet may be older than an API server (Kubernetes version skew policy).
-pub(super) const MAX_KUBELET_MINOR_SKEW: u32 = 3;
 
 /// What the server looks up for one enrolment request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -231,6 +230,8 @@ fn is_release_compatible(policy: &ClusterPolicy, role: NodeRole, is_rejoining: b
     };
     let newest = match role {
         NodeRole::Worker if !is_rejoining => policy.oldest_api_server.minor,
+        // It may have lost power during the finish of a minor upgrade, before it could report its new version.
+        NodeRole::ControlPlane if is_rejoining => policy.newest_api_server.minor.max(oldest + 1),
         NodeRole::Worker | NodeRole::ControlPlane => policy.newest_api_server.minor,
     };
     release.major == policy.newest_api_server.major && (oldest..=newest).contains(&release.minor)

@@ -2,6 +2,7 @@
 
 use model::certificates::UnixSeconds;
 use model::certificates::statement::StatementError;
+use model::cluster_upgrade::plan::MAX_KUBELET_MINOR_SKEW;
 use model::codec::DecodeError;
 use model::console_text::ErrorReport;
 use model::release::ReleaseVersion;
@@ -9,7 +10,6 @@ use model::token::{NodeRole, TokenKind};
 
 use crate::enrolment::admin_handshake::VerifiedNode;
 use crate::enrolment::api_server_releases::ReleaseRange;
-use crate::enrolment::decision::MAX_KUBELET_MINOR_SKEW;
 use crate::enrolment::message::{ConnectionPurpose, ProtocolVersions, Rejection};
 use crate::enrolment::rejection_reason::{describe_role, format_duration};
 
@@ -206,7 +206,8 @@ fn explain_rejection(
                     context.server
                 ),
                 &format!(
-                    "or, if it was removed, and its disk emptied or destroyed: kubeboot --node {} node free-name {name}",
+                    "or, if it was removed, and its disk emptied or destroyed: kubeboot --node {} node \
+                     free-name {name}",
                     context.server
                 ),
             ],
@@ -264,9 +265,8 @@ fn explain_clock_skew(local_time: UnixSeconds, server_time: UnixSeconds) -> Expl
     let difference = format_duration(local_time.abs_diff(server_time));
     explain(
         format!("this machine's clock is {difference} {direction} the cluster's"),
-        &[
-            "set the clock: the machine's own in its firmware or hypervisor, or give a time server with ntp in user-data",
-        ],
+        &["set the clock: the machine's own in its firmware or hypervisor, or give a time server with ntp in \
+             user-data"],
     )
 }
 
@@ -278,7 +278,7 @@ fn explain_version_skew(oldest: ReleaseVersion, newest: ReleaseVersion, context:
         }
         purpose => format!(
             "start this machine with a release of Kubernetes {major}.{} to {major}.{}, or upgrade the control planes \
-             first, and remove those that are lost",
+             first and finish that upgrade, and remove those that are lost",
             newest.minor.saturating_sub(MAX_KUBELET_MINOR_SKEW),
             if purpose == ConnectionPurpose::Rejoin { newest.minor } else { oldest.minor },
             major = oldest.major
@@ -364,7 +364,8 @@ fn explain_unverified_rejection(rejection: Rejection, context: &HandshakeContext
                     }
                     _ => "check that the address belongs to a control plane of the cluster that the token is from",
                 },
-                "if it does, find out who intercepts the connection: the real server logs every attempt that it rejects",
+                "if it does, find out who intercepts the connection: the real server logs every attempt that it \
+                 rejects",
             ],
         ),
         Rejection::UnsupportedVersion(ProtocolVersions { oldest, newest }) => explain(

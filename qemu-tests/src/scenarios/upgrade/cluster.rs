@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Child;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use model::slots::SlotState;
@@ -17,9 +17,9 @@ use crate::machine::{Machine, MachineSpec, report_channel};
 use crate::oci::BUSYBOX_IMAGE;
 use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, await_ready_event, check_contains};
 use crate::scenarios::admin::{AdminClient, create_ssh_key, read_public_key};
-use crate::scenarios::join::{ClusterTokens, build_founder_spec, build_joining_spec};
+use crate::scenarios::join::{ClusterTokens, await_node_ready, build_founder_spec, build_joining_spec};
 use crate::scenarios::workload;
-use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition, wait_until};
+use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, await_condition, wait_until};
 
 /// The exit code of a refused request.
 pub(super) const REFUSED: i32 = 7;
@@ -35,6 +35,11 @@ pub(super) struct UpgradeCluster<'a, 'lab> {
     pub(super) others: Vec<Box<dyn Machine>>,
     pub(super) client: AdminClient,
     pub(super) key: PathBuf,
+    /// The specs of `others`.
+    pub(super) other_specs: Vec<MachineSpec>,
+    pub(super) tokens: ClusterTokens,
+    /// The time from power-on until every node was Ready.
+    pub(super) start_time: Duration,
     command_count: u32,
 }
 
@@ -53,19 +58,45 @@ impl Drop for RunningCommand {
 impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     /// Starts a founder and machines with these roles, and waits until all are healthy.
     pub(super) fn start(env: &'a mut TestEnvironment<'lab>, joining: &[NodeRole]) -> Result<Self> {
+        Self::start_with(env, joining, |_| {})
+    }
+
+    /// Does the same after `change` has seen each machine's spec.
+    pub(super) fn start_with(
+        env: &'a mut TestEnvironment<'lab>,
+        joining: &[NodeRole],
+        change: impl Fn(&mut MachineSpec),
+    ) -> Result<Self> {
         let (tokens, images, key) = (ClusterTokens::new(env), env.create_image_volume()?, create_ssh_key(env, "ann")?);
         let mut spec = build_founder_spec(env, &tokens, &images)?;
         spec.kernel_parameters.push(format!("kubeboot.admin=\"{}\"", read_public_key(&key)?));
-        let (mut machine, mut others) = (env.start_machine(spec.clone())?, Vec::new());
-        let kubectl = env.await_admin_kubectl(&*machine)?;
-        await_ready_event(&*machine)?;
+        let mut specs = vec![spec];
         for (index, role) in (1..).zip(joining) {
-            spec = build_joining_spec(env, *role, &format!("node-{index}"), index, &tokens, &images)?;
-            others.push(std::mem::replace(&mut machine, env.start_machine(spec.clone())?));
+            specs.push(build_joining_spec(env, *role, &format!("node-{index}"), index, &tokens, &images)?);
         }
-        others.iter().chain([&machine]).try_for_each(|machine| await_ready_event(&**machine).map(drop))?;
+        specs.iter_mut().for_each(change);
+        let power_on = Instant::now();
+        let mut others = specs.iter().map(|spec| env.start_machine(spec.clone())).collect::<Result<Vec<_>>>()?;
+        let kubectl = env.await_admin_kubectl(&*others[0])?;
+        await_ready_event(&*others[0])?;
+        specs.iter().zip(&others).try_for_each(|(spec, machine)| await_node_ready(&kubectl, &spec.name, &**machine))?;
+        let start_time = power_on.elapsed();
+        others.iter().try_for_each(|machine| await_healthy(&**machine).map(drop))?;
+        let (spec, machine) = specs.pop().zip(others.pop()).context("a cluster has a founder")?;
         let client = AdminClient::new(env, &kubectl, &tokens)?;
-        let mut cluster = UpgradeCluster { env, kubectl, machine, spec, others, client, key, command_count: 0 };
+        let mut cluster = UpgradeCluster {
+            env,
+            kubectl,
+            machine,
+            spec,
+            others,
+            client,
+            key,
+            other_specs: specs,
+            tokens,
+            start_time,
+            command_count: 0,
+        };
         cluster.await_status("the machine to answer its admin", |_| true)?;
         Ok(cluster)
     }
@@ -86,7 +117,7 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     /// Waits for a command's end, and checks its exit code and its output.
     pub(super) fn finish(&mut self, mut command: RunningCommand, code: i32, expected: &[&str]) -> Result<String> {
         let read_output = || fs::read_to_string(&command.log).unwrap_or_default();
-        let status = wait_until("kubeboot to end", READY_TIMEOUT, Duration::from_millis(100), || {
+        let status = wait_until("kubeboot to end", 3 * READY_TIMEOUT, Duration::from_millis(100), || {
             match self.restart_if_stopped().and_then(|()| Ok(command.child.try_wait()?)) {
                 Ok(Some(status)) => PollOutcome::Met(status),
                 Ok(None) => PollOutcome::Pending(read_output()),
@@ -114,7 +145,7 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     }
 
     /// A reboot ends a test machine's process, so the test plays the firmware.
-    fn restart_if_stopped(&mut self) -> Result<()> {
+    pub(super) fn restart_if_stopped(&mut self) -> Result<()> {
         if !self.machine.is_running()? {
             self.machine = self.env.start_machine(self.spec.clone())?;
         }
@@ -130,10 +161,40 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
 
     /// Returns the seconds from the start of this boot until the machine was healthy.
     pub(super) fn measure_boot(&self) -> Result<f64> {
-        self.machine.report().wait_for("the node to be Ready", READY_TIMEOUT, |text| {
-            let events = report_channel::parse_events(text);
-            events.iter().find(|event| matches!(event.kind, EventKind::Ready { .. })).map(|event| event.t)
+        await_healthy(&*self.machine)
+    }
+
+    /// Runs kubeboot against the founder.
+    pub(super) fn run_on_founder(&mut self, arguments: &[&str], code: i32, expected: &[&str]) -> Result<String> {
+        let command = self.spawn_at(0, arguments)?;
+        self.finish(command, code, expected).with_context(|| format!("kubeboot {}", arguments.join(" ")))
+    }
+
+    /// Runs `upgrade SOURCE --cluster` against the founder.
+    pub(super) fn upgrade_cluster(
+        &mut self,
+        source: &str,
+        flags: &[&str],
+        code: i32,
+        expected: &[&str],
+    ) -> Result<String> {
+        self.run_on_founder(&[&["upgrade", source, "--cluster"], &QUICK_TRIAL[..], flags].concat(), code, expected)
+    }
+
+    /// Waits until the founder's `upgrade status` has all these texts, however many spaces its table puts between
+    /// words.
+    pub(super) fn await_rollout(&self, expected: &[&str]) -> Result<String> {
+        wait_until("the cluster's upgrade", READY_TIMEOUT, POLL_INTERVAL, || {
+            PollOutcome::from_result(self.client.run_ok(&self.key, &["upgrade", "status"]).and_then(|text| {
+                let text = text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+                check_contains(&text, expected).map(|()| text)
+            }))
         })
+    }
+
+    /// Runs kubectl until an API server answers.
+    pub(super) fn query(&self, arguments: &[&str]) -> Result<String> {
+        self.kubectl.wait_for_output("an answer", CONDITION_TIMEOUT, arguments, |_| true)
     }
 
     pub(super) fn await_status(
@@ -158,7 +219,8 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     pub(super) fn await_commit(&mut self, build: u32) -> Result<ReleaseStatus> {
         let status = self.await_status("the upgrade to end", ReleaseStatus::is_settled)?;
         let last = status.table.history.last().context("the history is empty")?;
-        let is_committed = last.version.build == build && last.state == SlotState::Committed;
+        let is_committed = last.version.as_release().is_some_and(|version| version.build == build)
+            && last.state == SlotState::Committed;
         ensure!(
             is_committed && last.digest == status.active.digest,
             "expected a commit of build {build}, found: {last}"
@@ -217,4 +279,22 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
             .wait_for_output(condition, CONDITION_TIMEOUT, &query, |text| (text == "true") == is_cordoned)
             .map(drop)
     }
+}
+
+/// Returns the seconds from the start of this boot until the machine was healthy. Errors on the way end nothing.
+pub(super) fn await_healthy(machine: &dyn Machine) -> Result<f64> {
+    machine.report().wait_for("the node to be Ready", READY_TIMEOUT, |text| {
+        let events = report_channel::parse_events(text);
+        events.iter().find(|event| matches!(event.kind, EventKind::Ready { .. })).map(|event| event.t)
+    })
+}
+
+/// Checks that a command's output shows exactly these steps, each done before the next begins.
+pub(super) fn check_order(output: &str, steps: &[(&[&str], &str)]) -> Result<()> {
+    let events = output.lines().filter(|line| line.ends_with(" begins") || line.ends_with(" is done"));
+    let found: Vec<_> = events.filter_map(|line| Some(line.split_once(' ')?.1)).collect();
+    let steps = steps.iter().flat_map(|(nodes, step)| nodes.iter().map(move |node| format!("{node}: {step}")));
+    let expected: Vec<_> = steps.flat_map(|step| [format!("{step} begins"), format!("{step} is done")]).collect();
+    ensure!(found == expected, "expected {expected:?}, found {found:?}");
+    Ok(())
 }

@@ -1,17 +1,23 @@
-//! Upgrades of one machine, driven as an admin does: by `kubeboot --node` with an ssh key.
+//! Upgrades of one machine and of a cluster, driven as an admin does: by `kubeboot --node` with an ssh key.
 
 mod backup;
 mod broken_releases;
 mod cluster;
-mod firmware;
 mod good_releases;
+mod load;
+mod minor;
+mod order;
+mod os_image;
 mod power_cuts;
 mod surroundings;
 mod test_releases;
+mod unattended;
+mod web_server;
 
 use anyhow::{Result, ensure};
 
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment};
+use crate::test_image::TestRelease;
 
 const fn define(
     name: &'static str,
@@ -20,6 +26,13 @@ const fn define(
     run: fn(&mut TestEnvironment) -> Result<()>,
 ) -> Scenario {
     Scenario { name, requirements: Requirements { machine_count, ..ONE_MACHINE }, schedule, run }
+}
+
+const fn define_minor(name: &'static str, machine_count: u8, run: fn(&mut TestEnvironment) -> Result<()>) -> Scenario {
+    let mut scenario = define(name, machine_count, Schedule::LongRunsOnly, run);
+    scenario.requirements.release = TestRelease::OldestKubernetes;
+    scenario.requirements.joining_release = Some(TestRelease::Default);
+    scenario
 }
 
 /// The scenarios of this module.
@@ -78,12 +91,40 @@ pub const SCENARIOS: &[Scenario] = &[
         Schedule::Sampled(7),
         backup::check_new_hardware,
     ),
-    Scenario {
-        name: "Upgrade: a machine with firmware downloads a release and swaps to it",
-        requirements: Requirements { firmware: true, memory_mib: 4096, ..ONE_MACHINE },
-        schedule: Schedule::LongRunsOnly,
-        run: firmware::check_download,
-    },
+    define(
+        "Cluster upgrade: five machines take a build in order under load, and wait for a lost control plane",
+        5,
+        Schedule::LongRunsOnly,
+        order::check_five_machines,
+    ),
+    define(
+        "Cluster upgrade: the holder of the lease dies, is overridden and is caught up; a failure stops the rest",
+        3,
+        Schedule::LongRunsOnly,
+        order::check_lease_and_failure,
+    ),
+    define(
+        "Cluster upgrade: a channel and a window work unattended, and a rolled-back release stays away",
+        2,
+        Schedule::Sampled(9),
+        unattended::check_channel,
+    ),
+    define_minor(
+        "Cluster upgrade: five machines take a minor version, go back, and take it again",
+        5,
+        minor::check_five_machines,
+    ),
+    define_minor(
+        "Cluster upgrade: a minor version finishes by its timer, and a snapshot leads back",
+        2,
+        minor::check_snapshot,
+    ),
+    define(
+        "OS image: a worker takes one and rolls back; a torn kernel, a panic, a hang or no vxlan do no harm",
+        2,
+        Schedule::LongRunsOnly,
+        os_image::check_images,
+    ),
 ];
 
 /// Reports every failed case of a scenario, because starting its machines again takes minutes.

@@ -42,7 +42,14 @@ pub(super) fn check_power_cuts(env: &mut TestEnvironment) -> Result<()> {
             };
             let status = cut_power(cluster, max_delay)?;
             drop(running);
-            ensure!(status.table.verdicts.values().all(|it| it.version.build < build), "a power cut gave a verdict");
+            ensure!(
+                status
+                    .table
+                    .verdicts
+                    .values()
+                    .all(|it| it.version.as_release().is_some_and(|version| version.build < build)),
+                "a power cut gave a verdict"
+            );
             if state == Some(SlotState::Committed) {
                 cluster.await_commit(build)?;
             } else {
@@ -61,7 +68,9 @@ fn await_state(cluster: &mut UpgradeCluster, build: u32, state: SlotState) -> Re
         return cluster.machine.console().wait_for_text("next-boot: ", OUTPUT_TIMEOUT);
     }
     let has_state = |status: &ReleaseStatus| {
-        status.table.history.last().is_some_and(|it| it.version.build == build && it.state == state)
+        status.table.history.last().is_some_and(|it| {
+            it.version.as_release().is_some_and(|version| version.build == build) && it.state == state
+        })
     };
     cluster.await_status(&format!("the state {state}"), has_state).map(drop)
 }

@@ -21,15 +21,12 @@ use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, release_mount, releases};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::{self, ReleaseStore, StoredRelease};
+use crate::host::upgrade::release_store::{MountRelease, ReleaseStore, StoredRelease};
 use crate::host::upgrade::slot_table;
 use crate::host::{clock, files};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}
-
-/// A function that mounts a release and returns its mount point. Tests pass their own.
-type MountRelease<'a> = &'a mut dyn FnMut(&StoredRelease) -> Result<PathBuf, UnusableReleaseError>;
 
 pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
@@ -70,8 +67,7 @@ fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<Active
                 let skipped = skipped.iter().map(describe_skipped).collect();
                 let active = ActiveRelease { skipped, ..release.to_active_release(reason, boot) };
                 update_table(root, &release);
-                release_store::activate_release(root, &mount_point, &active)?;
-                return Ok(active);
+                return store.activate_release(&slots, &mount_point, active, mount);
             }
             Err(error) => {
                 warn!("{location} can't be used: {error}");
@@ -117,11 +113,11 @@ fn check_and_mount(
     mount(&release).map(|mount_point| (release, mount_point))
 }
 
-/// Repairs a damaged copy of the table. A factory release also raises the lowest allowed release: it has no trial, and
-/// from now on its programs may change the format of the data. After an error, the next boot tries again.
+/// Repairs a damaged copy of the table. The factory release that the machine was installed with also raises the lowest
+/// allowed release, because its programs write the data from now on. After an error, the next boot tries again.
 fn update_table(root: &SystemRoot, release: &StoredRelease) {
     let updated = slot_table::update_slots(root, |slots| {
-        if release.location == ReleaseLocation::Factory {
+        if release.location == ReleaseLocation::Factory && !slots.has_os_image_upgrade() {
             slots.raise_lowest_allowed(release.verified.manifest.lowest_allowed);
         }
         Ok(())

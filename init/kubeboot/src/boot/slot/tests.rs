@@ -40,6 +40,23 @@ fn build_older_minor() -> Vec<u8> {
 }
 
 #[test]
+fn new_os_image_brings_no_other_kubernetes() {
+    let machine = TestMachine::create();
+    machine.write_file(paths::FACTORY_RELEASE, &build_older_minor());
+    boot(&machine).unwrap();
+    machine.stage(Slot::A, &mut build_older_minor()).unwrap();
+    [Start, Commit].into_iter().for_each(|event| machine.record(Slot::A, event));
+    let machine = machine.with_release(Slot::Os, 9, &[]);
+    machine.write_file(paths::FACTORY_RELEASE, &build_release(1));
+    assert_eq!(boot(&machine).unwrap().version, "1.36.3-3");
+    // Even as a last resort, the image's release leaves the data fit for the old image.
+    machine.write_file(&machine.release_file(Slot::A), b"damaged");
+    assert_eq!(boot(&machine).unwrap().effective_version().unwrap().minor, 36);
+    machine.write_file(paths::FACTORY_RELEASE, &build_older_minor());
+    assert_eq!(boot(&machine).unwrap().version, "1.36.3-3");
+}
+
+#[test]
 fn factory_release_below_the_lowest_release_is_not_mounted() {
     let machine = TestMachine::create();
     assert_eq!([(); 2].map(|()| boot(&machine).unwrap().boot_count), [1, 2]);

@@ -3,6 +3,8 @@
 mod text;
 
 use model::certificates::expiry::CertificateStatus;
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::view::summarize_upgrade;
 use model::exit::Exit;
 use model::health::control_planes::{self, ControlPlane};
 use model::health::{self, HealthCheckResult, network_policies};
@@ -22,8 +24,8 @@ use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
 use crate::host::kubernetes::health_checks::HealthObserver;
-use crate::host::node::ThisNode;
-use crate::host::node::renewal;
+use crate::host::machine::releases;
+use crate::host::node::{ThisNode, renewal};
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::{slot_table, supervisor_channel};
 use crate::host::{clock, files, node, systemd};
@@ -70,6 +72,9 @@ struct Status {
     slots: Option<Slots>,
     /// What an upgrade is doing, and what still runs from earlier releases.
     upgrade: UpgradeProgress,
+    /// The state of the cluster's upgrade, and newer versions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    cluster_upgrade: Vec<String>,
     /// The node; `None` before the machine is one.
     node: Option<NodeStatus>,
     /// The current results of the health checks; empty before the node is configured.
@@ -141,6 +146,7 @@ fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
         release: node::read_active_release(root).ok(),
         slots: None,
         upgrade: supervisor_channel::read_progress(root),
+        cluster_upgrade: Vec::new(),
         node: None,
         checks: Vec::new(),
         balancer: read_file(root, paths::BALANCER_VIEW).and_then(|bytes| serde_json::from_slice(&bytes).ok()),
@@ -212,6 +218,16 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         Some(Err(error)) => status.problems.push(format!("the cluster's control planes are not known: {error}")),
         None => {
             status.problems.push("the cluster's control planes are not known: no API server answers".to_owned());
+        }
+    }
+    if let Some(Ok(object)) = query(model::cluster_upgrade::object::PATH) {
+        let os_image = releases::read_running_os_image(root).ok().map(|image| image.version());
+        match UpgradeObject::from_config_map(&object) {
+            Ok(object) => {
+                status.cluster_upgrade =
+                    summarize_upgrade(&object, this_node.release.version.parse().ok().zip(os_image))
+            }
+            Err(error) => status.problems.push(error.to_string()),
         }
     }
     // With `NetworkBackend::None` the user installs a network plugin, which may enforce the policies.

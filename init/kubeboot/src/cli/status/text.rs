@@ -34,6 +34,10 @@ pub(super) fn format_status(status: &Status) -> String {
         }
         describe_lost_control_planes(&status.control_planes).iter().for_each(|line| out += &format!("  {line}\n"));
     }
+    if !status.cluster_upgrade.is_empty() {
+        out += "\nCLUSTER UPGRADE\n";
+        status.cluster_upgrade.iter().for_each(|line| out += &format!("  {line}\n"));
+    }
     if !status.unenforced_network_policies.is_empty() {
         out += "\nNETWORK POLICIES\n";
         describe_unenforced(&status.unenforced_network_policies).iter().for_each(|line| out += &format!("  {line}\n"));
@@ -167,6 +171,8 @@ mod tests {
             signed_by: "0123456789ABCDEF".into(),
             checked_by: CheckedBy::Image,
             boot_count: 3,
+            emulated_version: None,
+            kubelet_version: None,
             skipped: vec![SkippedRelease {
                 location: ReleaseLocation::Slot(Slot::A),
                 reason: "its manifest is not what was signed".into(),
@@ -201,6 +207,7 @@ mod tests {
             slots.apply_event((Slot::B, digest), event, "kubelet keeps failing", 0).unwrap();
         }
         let status = Status {
+            cluster_upgrade: Vec::new(),
             state: MachineState::Node,
             release: Some(active_release()),
             slots: Some(slots),
@@ -268,6 +275,7 @@ mod tests {
     fn machine_without_a_node_shows_its_state() {
         let status = |state: MachineState| Status {
             upgrade: UpgradeProgress::default(),
+            cluster_upgrade: Vec::new(),
             state,
             release: None,
             slots: Some(Slots::default()),

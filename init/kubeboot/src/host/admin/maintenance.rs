@@ -21,6 +21,7 @@ use crate::host::kubernetes::maintenance;
 use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
+use crate::host::upgrade::requests;
 use crate::host::upgrade::staging::lock_maintenance;
 use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use crate::host::{files, wait};
@@ -94,13 +95,22 @@ fn dispatch_request(
         MaintenanceRequest::ReleaseList {} => Ok(write_json(sink, &read_release_status(root)?)?),
         MaintenanceRequest::EtcdList {} => Ok(write_json(sink, &snapshots::list_snapshots(root))?),
         _ if maintenance::is_shutting_down(root) => Err(refuse("the machine is stopping", "wait until it is back.")),
-        MaintenanceRequest::Upgrade { source, options, plan_only, now } => {
-            let request =
-                upgrade::UpgradeRequest { source, options: *options, plan_only: *plan_only, admin_time: *now };
+        MaintenanceRequest::Upgrade { source, options, plan_only, now, cluster } => {
+            let request = upgrade::UpgradeRequest {
+                source,
+                options: *options,
+                plan_only: *plan_only,
+                admin_time: *now,
+                cluster: *cluster,
+            };
             upgrade::stage_release(root, &this_node, caller, &request, sink)
         }
         MaintenanceRequest::Rollback { reboot, force } => {
             upgrade::request_rollback(root, &this_node, caller, *reboot, *force, sink)
+        }
+        MaintenanceRequest::UpgradeStatus {} => upgrade::steer_cluster_upgrade(root, &this_node, caller, None, sink),
+        MaintenanceRequest::SteerUpgrade { command } => {
+            upgrade::steer_cluster_upgrade(root, &this_node, caller, Some(command), sink)
         }
         MaintenanceRequest::ReleaseVerify {} => upgrade::verify_releases(root, sink),
         MaintenanceRequest::Node { name, .. } if *name != this_node.node.name => {
@@ -120,7 +130,9 @@ fn dispatch_request(
             snapshots.retain(|snapshot| snapshot.name == name);
             Ok(write_json(sink, &snapshots)?)
         }
-        MaintenanceRequest::EtcdRestore { snapshot } => restore_snapshot(root, &this_node, snapshot, sink),
+        MaintenanceRequest::EtcdRestore { snapshot, discard_newer_data } => {
+            restore_snapshot(root, &this_node, snapshot, *discard_newer_data, sink)
+        }
         MaintenanceRequest::Backup {} => send_backup(root, &this_node, admins, sink),
     }
 }
@@ -139,8 +151,8 @@ fn maintain_node(
         return Err(refuse("an upgrade or a rollback has not ended", "wait for it, or add --force."));
     }
     let check_etcd = || match is_checked && this_node.is_control_plane() {
-        true => etcd::check_all_members(root, this_node.node.address)
-            .map_err(|error| refuse(error, "repair etcd first, or add --force.")),
+        true => etcd::check_other_control_planes(root, this_node)
+            .map_err(|error| refuse(error, "repair that control plane first, or add --force.")),
         false => Ok(()),
     };
     check_etcd()?;
@@ -178,13 +190,16 @@ fn restore_snapshot(
     root: &SystemRoot,
     this_node: &ThisNode,
     name: &str,
+    discard_newer_data: bool,
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let _lock = lock_maintenance(root)?;
     if !snapshots::list_snapshots(root).iter().any(|snapshot| snapshot.name == name) {
         return Err(refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list"));
     }
-    if !read_release_status(root)?.is_settled() {
+    // A step of a minor upgrade would wait for the lost quorum for ever, and no rollback ends it.
+    let status = read_release_status(root)?;
+    if !status.is_settled() && status.find_minor_upgrade().is_none_or(|minor| minor.requested.is_none()) {
         return Err(refuse(
             "an upgrade or a rollback has not ended",
             "wait for it, or end it: kubeboot rollback --wait",
@@ -197,16 +212,22 @@ fn restore_snapshot(
     let find_quorum = || etcd::connect_to_healthy_member(root, &urls).map_err(|error| error.to_string());
     if let Ok((_, members)) =
         run_with_keepalives(sink, || wait::wait_until("a quorum", QUORUM_TIMEOUT, Duration::from_secs(2), find_quorum))
+        && !(discard_newer_data && members.len() == 1)
     {
         let reason =
             format!("etcd has a healthy quorum (members: {}), whose newer data a restore would lose", members.len());
-        return Err(refuse(reason, "replace a broken control plane instead: kubeboot node remove"));
+        let fix = match members.len() {
+            1 => "to accept that, add --discard-newer-data.",
+            _ => "replace a broken control plane instead (kubeboot node remove), or switch the others off.",
+        };
+        return Err(refuse(reason, fix));
     }
     sink.keep_alive()?;
     run_with_keepalives(sink, || snapshots::prepare_restore(root, &this_node.node, name))?;
-    maintenance::stop_machine(root, "reboot")
+    let release = requests::undo_finish(root, name)
+        .and_then(|release| maintenance::stop_machine(root, "reboot").map(|()| release))
         .map_err(|error| fail(error, "etcd starts from the snapshot at the next boot.", "restart the machine."))?;
-    Ok(write_json(sink, &json!({"restored": name}))?)
+    Ok(write_json(sink, &json!({"restored": name, "release": release}))?)
 }
 
 fn send_backup(

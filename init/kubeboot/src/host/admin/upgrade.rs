@@ -1,43 +1,50 @@
-//! Handles `upgrade`, `rollback` and `release verify`. These requests only change the slot table; the supervisor
-//! (`crate::upgrade`) does the rest, because a swap replaces the process that handles them.
+//! Handles `upgrade`, `rollback` and `release verify`, for this machine or for its cluster.
 
 use std::cell::RefCell;
 use std::io;
 
 use model::certificates::UnixSeconds;
-use model::etcd::snapshots::SnapshotKind;
+use model::cluster_upgrade::Rollout;
+use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::report::ClusterNode;
+use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::exit::Exit;
 use model::health::HealthCheckResult;
-use model::release::ReleaseReadError;
-use model::release::compatibility::StagingContext;
-use model::release::timestamp::Timestamp;
-use model::slots::{self, ReleaseLocation, SlotEvent, SlotState, StagedFileState};
+use model::release::{ReleaseKeys, ReleaseReadError};
+use model::slots::{SlotState, StagedFileState};
 use model::upgrade::plan::{UpgradeFacts, plan_upgrade};
+use model::upgrade::rules::Refusal;
 use model::upgrade::source::ReleaseSource;
-use model::upgrade::swap::list_programs;
 use model::upgrade::{UpgradeOptions, choose_rollback};
 use protocol::admin::RequestError;
 use protocol::admin::maintenance::UpgradeMessage;
+use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 
 use crate::host::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refuse, run_with_keepalives};
 use crate::host::admin::output::{AbortError, AnswerSink, write_json};
 use crate::host::admin::service::Caller;
 use crate::host::clock;
+use crate::host::cluster_upgrade::rollout::RolloutRequest;
+use crate::host::cluster_upgrade::store;
 use crate::host::error::HostError;
-use crate::host::kubernetes::etcd::{self, snapshots};
+use crate::host::kubernetes::etcd::{self};
+use crate::host::machine::releases;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::download::{RANGE_TIMEOUT, ReleaseDownload};
+use crate::host::upgrade::local_blocks::LocalBlocks;
 use crate::host::upgrade::release_store::ReleaseStore;
+use crate::host::upgrade::requests::{OpenSource, Rollback};
 use crate::host::upgrade::staging::{self, CopyError, IncomingRelease, RangeReader};
 use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
-use crate::host::upgrade::{slot_table, surroundings, volume};
+use crate::host::upgrade::{requests, slot_table};
 
 pub(super) struct UpgradeRequest<'a> {
     pub(super) source: &'a ReleaseSource,
     pub(super) options: UpgradeOptions,
     pub(super) plan_only: bool,
     pub(super) admin_time: UnixSeconds,
+    pub(super) cluster: bool,
 }
 
 /// The file of the admin's client. It shares the connection with the progress messages.
@@ -63,52 +70,77 @@ pub(super) fn stage_release(
     request: &UpgradeRequest<'_>,
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
-    let (store, sink) = (ReleaseStore::open(root)?, RefCell::new(sink));
-    let send = |message: UpgradeMessage| -> Result<(), AbortError> {
-        sink.borrow_mut().write_part(format!("{}\n", serde_json::json!(message)).as_bytes())
-    };
-    let mut reader: Box<dyn RangeReader> = match request.source {
-        ReleaseSource::Upload { length } => Box::new(Upload { sink: &sink, length: *length }),
-        ReleaseSource::Url(url) => Box::new(ReleaseDownload::new(root, &this_node.settings, url, RANGE_TIMEOUT)?),
-        ReleaseSource::Volume(file) => Box::new(volume::open_volume_file(file)?),
-    };
-    let mut incoming = IncomingRelease::open(&mut *reader, &store.keys).map_err(explain_read_error)?;
-    let _lock = (!request.plan_only).then(|| staging::lock_maintenance(root)).transpose()?;
-    let facts = run_with_keepalives(*sink.borrow_mut(), || gather_facts(root, this_node, &store, request.admin_time))?;
-    let plan = plan_upgrade(&incoming.release, request.options, &facts);
-    send(UpgradeMessage::Plan(plan.clone()))?;
-    if !plan.refusals.is_empty() {
-        let why = plan.refusals.iter().map(|refusal| format!("{}: {}", refusal.rule, refusal.reason)).collect();
-        return Err(MaintenanceError::Explained(RequestError {
-            why,
-            fix: Vec::new(),
-            ..RequestError::new(Exit::Rejected, "", "", "")
-        }));
-    }
-    if request.plan_only || plan.is_up_to_date {
-        return Ok(Exit::Success.code());
-    }
-    let mut report =
-        |done, total| send(UpgradeMessage::Progress { done, total }).map_err(|_| io::ErrorKind::BrokenPipe.into());
-    incoming.copy_to_disk(root, &mut report).map_err(|error| match error {
-        CopyError::Interrupted(_) => {
-            fail(error, "The verified part is kept.", "run the command again: it continues there.")
+    let (keys, sink) = (releases::load_release_keys(root)?, RefCell::new(sink));
+    let mut source = match request.source {
+        ReleaseSource::Upload { length } => {
+            OpenSource { reader: Box::new(Upload { sink: &sink, length: *length }), digest: None }
         }
-        CopyError::Refused(error) => explain_read_error(error),
-        CopyError::Write(error) => HostError::from(error).context("can't store the release").into(),
-    })?;
+        source => OpenSource::open(root, this_node, source)?,
+    };
+    let mut incoming = source.verify(&keys).map_err(explain_read_error)?;
+    let release = incoming.release.clone();
+    let _lock = (!request.plan_only).then(|| staging::lock_maintenance(root)).transpose()?;
+    let number = if request.cluster {
+        let prepare = || RolloutRequest::prepare(root, this_node, &release, request.options, request.admin_time);
+        let (rollout, plan) = run_with_keepalives(*sink.borrow_mut(), prepare)?;
+        send_message(&sink, UpgradeMessage::ClusterPlan(plan.clone()))?;
+        ensure_allowed(&plan.refusals)?;
+        if request.plan_only {
+            return Ok(Exit::Success.code());
+        }
+        store_file(root, &mut incoming, &keys, &sink)?;
+        let start = || rollout.start(root, Some(&caller.name));
+        run_with_keepalives(*sink.borrow_mut(), start)?.map_err(|refusals| explain_refusals(&refusals))?
+    } else {
+        let facts = run_with_keepalives(*sink.borrow_mut(), || gather_facts(root, this_node, request.admin_time))?;
+        let plan = plan_upgrade(&release, request.options, &facts);
+        send_message(&sink, UpgradeMessage::Plan(plan.clone()))?;
+        ensure_allowed(&plan.refusals)?;
+        if request.plan_only || plan.is_up_to_date {
+            return Ok(Exit::Success.code());
+        }
+        let fetched = store_file(root, &mut incoming, &keys, &sink)?;
+        let start = || requests::request_upgrade(root, &release, &plan, &caller.name, fetched);
+        run_with_keepalives(*sink.borrow_mut(), start)?.history.last().map_or(0, |entry| entry.number)
+    };
+    send_message(&sink, UpgradeMessage::Requested(number))?;
+    Ok(Exit::Success.code())
+}
+
+fn send_message(sink: &RefCell<&mut dyn AnswerSink>, message: UpgradeMessage) -> Result<(), AbortError> {
+    sink.borrow_mut().write_part(format!("{}\n", serde_json::json!(message)).as_bytes())
+}
+
+fn ensure_allowed(refusals: &[Refusal]) -> Result<(), MaintenanceError> {
+    if refusals.is_empty() { Ok(()) } else { Err(explain_refusals(refusals)) }
+}
+
+fn explain_refusals(refusals: &[Refusal]) -> MaintenanceError {
+    let why = refusals.iter().take(16).map(Refusal::to_string).collect();
+    MaintenanceError::Explained(RequestError { why, fix: Vec::new(), ..RequestError::new(Exit::Rejected, "", "", "") })
+}
+
+/// Returns how many bytes came from the source.
+fn store_file(
+    root: &SystemRoot,
+    incoming: &mut IncomingRelease<'_>,
+    keys: &ReleaseKeys,
+    sink: &RefCell<&mut dyn AnswerSink>,
+) -> Result<u64, MaintenanceError> {
+    let mut report = |done, total| {
+        send_message(sink, UpgradeMessage::Progress { done, total }).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    };
+    let fetched =
+        incoming.copy_to_disk(root, &LocalBlocks::collect(root, keys), &mut report).map_err(|error| match error {
+            CopyError::Interrupted(_) => {
+                fail(error, "The verified part is kept.", "run the command again: it continues there.")
+            }
+            CopyError::Refused(error) => explain_read_error(error),
+            CopyError::Write(error) => HostError::from(error).context("can't store the release").into(),
+        })?;
     // The admin may have been removed during the transfer.
     sink.borrow_mut().keep_alive()?;
-    let slots = staging::request_trial(
-        root,
-        plan.slot,
-        &incoming.release,
-        plan.options,
-        &format!("requested by {}", caller.name),
-    )?;
-    wake_supervisor(root);
-    send(UpgradeMessage::Requested(slots.history.last().map_or(0, |entry| entry.number)))?;
-    Ok(Exit::Success.code())
+    Ok(fetched)
 }
 
 fn explain_read_error(error: ReleaseReadError) -> MaintenanceError {
@@ -118,30 +150,37 @@ fn explain_read_error(error: ReleaseReadError) -> MaintenanceError {
     }
 }
 
-fn gather_facts(
+fn gather_facts(root: &SystemRoot, this_node: &ThisNode, admin_time: UnixSeconds) -> Result<UpgradeFacts, HostError> {
+    let problem =
+        this_node.is_control_plane().then(|| etcd::check_other_control_planes(root, this_node).err()).flatten();
+    // A machine can be upgraded without its cluster.
+    let api = this_node.api_client(root).ok();
+    let object = api.as_ref().and_then(|api| store::read_object(api).ok());
+    let api = api.filter(|_| object.is_some() && !this_node.is_control_plane());
+    let control_planes = api.and_then(|api| store::list_nodes(&api, CONTROL_PLANE_LABEL).ok()).unwrap_or_default();
+    Ok(UpgradeFacts {
+        etcd_problem: problem.map(|error| error.to_string()),
+        oldest_api_server: control_planes.into_iter().map(|node| Some(node.report?.effective_version)).min().flatten(),
+        cluster_upgrade: object.unwrap_or_default().state.find_running_rollout().map(Rollout::version),
+        ..requests::gather_facts(root, this_node, admin_time)?
+    })
+}
+
+/// Applies the command, if there is one, and answers with the state of the cluster's upgrade.
+pub(super) fn steer_cluster_upgrade(
     root: &SystemRoot,
     this_node: &ThisNode,
-    store: &ReleaseStore,
-    admin_time: UnixSeconds,
-) -> Result<UpgradeFacts, HostError> {
-    let is_control_plane = this_node.is_control_plane();
-    let etcd_problem = is_control_plane.then(|| etcd::check_all_members(root, this_node.node.address).err()).flatten();
-    let status = read_release_status(root)?;
-    let now = clock::unix_seconds().max(clock::read_image_time(root)).max(admin_time);
-    Ok(UpgradeFacts {
-        staging: StagingContext {
-            now: Timestamp::from_unix(now).map_err(HostError::unexpected)?,
-            os_level: store.os_level,
-            running: status.active.version.parse().map_err(HostError::unexpected)?,
-            lowest_allowed: status.table.lowest_allowed,
-        },
-        slots: status.table,
-        active: status.active,
-        programs: list_programs(&this_node.expected_state(String::new())),
-        disk: surroundings::measure_disk_space(root)?,
-        snapshot_length: is_control_plane.then(|| snapshots::measure_database(root)),
-        etcd_problem: etcd_problem.map(|error| error.to_string()),
-    })
+    caller: &Caller,
+    command: Option<&UpgradeCommand>,
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let (api, now) = (this_node.api_client(root).map_err(HostError::from)?, clock::unix_seconds());
+    let steer = |object: &mut UpgradeObject, nodes: &[ClusterNode]| {
+        command.map_or(Ok(()), |command| object.apply_command(command, nodes, &caller.name, now))?;
+        Ok(ClusterUpgradeView::new(object, nodes, &this_node.node.name, now))
+    };
+    let view = run_with_keepalives(sink, || store::update_object(&api, steer))?;
+    Ok(write_json(sink, &view.map_err(|refusal: CommandRefusal| refuse(&refusal, refusal.suggest_fix()))?)?)
 }
 
 pub(super) fn request_rollback(
@@ -153,13 +192,13 @@ pub(super) fn request_rollback(
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let (store, status) = (ReleaseStore::open(root)?, read_release_status(root)?);
-    let Some((slot, event)) = choose_rollback(&status.table, status.active.location) else {
+    let Some((slot, _)) = choose_rollback(&status.table, status.active.location) else {
         return Err(refuse(
             "the machine runs its factory release, and has no earlier one",
             "see: kubeboot release list",
         ));
     };
-    let (table, leaving) = (&status.table, ReleaseLocation::Slot(slot));
+    let table = &status.table;
     let Some(content) = table.slots.get(&slot).filter(|it| it.state == SlotState::Committed || it.state.is_upgrading())
     else {
         return Err(refuse("the machine is leaving this release already", "follow it with: kubeboot release list"));
@@ -170,27 +209,21 @@ pub(super) fn request_rollback(
         let reason = format!("the machine has already gone back from {} to {}", last.version, content.version);
         return Err(refuse(reason, "to condemn that release too and go back further, add --force."));
     }
-    // A release that is being staged would take the slot that this rollback returns to.
+    let find_holder = || store::read_object(&this_node.api_client(root).ok()?).ok()?.state.leases.into_keys().next();
+    if is_committed
+        && !force
+        && this_node.is_control_plane()
+        && let Some(holder) = run_with_keepalives(sink, find_holder)
+    {
+        return Err(refuse(format!("{holder} holds the cluster's upgrade lease"), "add --cluster, or --force."));
+    }
     let _lock = is_committed.then(|| staging::lock_maintenance(root)).transpose()?;
-    let mut others = slots::list_committed_releases(table).into_iter().filter(|(location, _)| *location != leaving);
-    let Some(target) = others.find_map(|(location, _)| store.check_release(table, location).ok()) else {
+    // The finish of a minor upgrade may have raised the lowest allowed release while this request waited for the lock.
+    let Some(mut rollback) = Rollback::plan(&store, &slot_table::read_slots(root)?, slot) else {
         return Err(refuse("no other committed release may run on this machine", "upgrade to a working release."));
     };
-    let verb = if event == SlotEvent::Cancel { "cancelled" } else { "rolled back" };
-    let mut reason = format!("{verb} by {} in favour of {}", caller.name, target.verified.manifest.version);
-    if this_node.is_control_plane() && is_committed {
-        reason +=
-            &match run_with_keepalives(sink, || snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Upgrade))
-            {
-                Ok(name) => format!("; etcd's snapshot is {name}"),
-                Err(error) => format!("; without a snapshot of etcd: {error}"),
-            };
-    }
-    let reboot = reboot || store.check_release(table, leaving).is_ok_and(|it| it.verified.manifest.needs_reboot);
-    slot_table::update_slots(root, |slots| {
-        slots.slots.entry(slot).and_modify(|content| content.options.reboot = reboot);
-        slots.apply_event((slot, content.digest), event, &reason, clock::unix_seconds())
-    })?;
+    rollback.reboot |= reboot;
+    run_with_keepalives(sink, || rollback.request(root, this_node, &caller.name))?;
     let answered = write_json(sink, &read_release_status(root)?);
     wake_supervisor(root);
     Ok(answered?)

@@ -61,7 +61,7 @@ impl EnrolmentServer {
         api: Arc<RenewableApiClient>,
         mesh: Option<MeshStatusReader>,
     ) -> Result<Self, HostError> {
-        let release = this_node.release.version.parse::<ReleaseVersion>().map_err(HostError::unexpected)?;
+        let release = this_node.release.effective_version().map_err(HostError::unexpected)?;
         let admin_service = ControlPlaneAdmin::new(root, this_node, api.clone());
         Ok(EnrolmentServer {
             root: root.clone(),

@@ -2,26 +2,24 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::MetadataExt as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::paths;
 use model::release::manifest::VerityParameters;
 use model::release::verity::BLOCK_SIZE;
-use model::slots::ReleaseLocation;
-use model::slots::UnusableReleaseError;
+use model::slots::{ReleaseLocation, UnusableReleaseError};
 use nix::libc;
 
-use crate::host::files;
 use crate::host::machine::mounts;
-use crate::host::process;
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::release_store::StoredRelease;
+use crate::host::{files, process};
 
-/// Longest time for creating or removing a loop device or a dm-verity target.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest time for creating or removing a loop device or a dm-verity target. veritysetup waits for udev, which is busy
+/// with all other devices at a boot.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(180);
 /// Bytes per read. They take several I/O requests, whose blocks the kernel verifies on all processors.
 const READ_SIZE: usize = 4 << 20;
 
@@ -57,11 +55,12 @@ pub fn preload_programs(mount_point: &Path) {
     }
 }
 
-/// Lists the mount points of all releases but the active one.
+/// Lists the mount points of all releases but the active one and the kubelet's.
 pub fn list_inactive_mounts(root: &SystemRoot) -> Vec<PathBuf> {
     let Ok(active) = std::fs::read_link(root.path(paths::RELEASE_MOUNT)) else { return Vec::new() };
     let mut mounts = files::list_directory(&root.path(paths::MOUNTED_RELEASES)).unwrap_or_default();
-    mounts.retain(|mount| *mount != active);
+    let kubelet = std::fs::read_link(root.path(paths::KUBELET_RELEASE_MOUNT)).unwrap_or_default();
+    mounts.retain(|mount| *mount != active && *mount != kubelet);
     mounts
 }
 

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io::{self};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use model::paths;
+use model::release::manifest::{Digest, OsImageInfo};
 use model::release::{self, ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
-use serde::Deserialize;
+use model::upgrade::os_image::RunningOsImage;
 
 use crate::host::error::HostError;
 use crate::host::files;
@@ -15,6 +16,20 @@ use crate::host::root::SystemRoot;
 /// Maximum number of files below [`paths::RELEASES`] that are examined. Two slots use one each; interrupted stagings
 /// may have left more.
 const MAX_RELEASE_FILES: usize = 64;
+
+/// Returns the path of a release's file on `/var`.
+pub fn locate_release_file(root: &SystemRoot, digest: Digest) -> PathBuf {
+    root.path(paths::RELEASES).join(format!("{digest}.release"))
+}
+
+/// Lists the releases and OS images on `/var`.
+pub fn list_stored_files(root: &SystemRoot) -> Vec<Digest> {
+    let names = files::list_directory(&root.path(paths::RELEASES)).unwrap_or_default();
+    let mut digests: Vec<_> = names.iter().filter_map(|path| path.file_stem()?.to_str()?.parse().ok()).collect();
+    digests.sort();
+    digests.truncate(MAX_RELEASE_FILES);
+    digests
+}
 
 /// Opens a release file and verifies its trailer, manifest and signature.
 ///
@@ -39,6 +54,7 @@ pub fn find_lowest_allowed_release(root: &SystemRoot, keys: &ReleaseKeys) -> io:
     Ok(release_files
         .iter()
         .filter_map(|path| open_release(path, keys).ok())
+        .filter(|release| release.manifest.os_image.is_none())
         .map(|release| release.manifest.lowest_allowed)
         .max())
 }
@@ -53,14 +69,11 @@ pub fn load_release_keys(root: &SystemRoot) -> Result<ReleaseKeys, HostError> {
     ReleaseKeys::parse(&text).map_err(|error| describe_error(HostError::unexpected(error)))
 }
 
-/// The description of an OS image, in [`paths::OS_IMAGE_INFO`].
-#[derive(Debug, Deserialize)]
-struct OsImageInfo {
-    /// The interface level, see [`model::release::manifest::OsLevelRange`].
-    level: u32,
-    /// Whether people can log in. Only the debug image allows it.
-    #[serde(default)]
-    shell: bool,
+/// Describes the OS image that runs.
+pub fn read_running_os_image(root: &SystemRoot) -> Result<RunningOsImage, HostError> {
+    // systemd's Boot Loader Interface.
+    let variable = root.path("/sys/firmware/efi/efivars/LoaderEntrySelected-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f");
+    Ok(RunningOsImage { info: read_os_image_info(root)?, has_boot_loader: files::exists(&variable) })
 }
 
 /// Returns the interface level of the OS image.

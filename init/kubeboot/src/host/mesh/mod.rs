@@ -9,7 +9,7 @@ mod publisher;
 mod signer;
 mod stream;
 mod streams;
-mod tls;
+pub mod tls;
 
 #[cfg(test)]
 mod tests;

@@ -39,10 +39,11 @@ impl MeshTlsConfig {
     /// # Errors
     /// The crypto provider rejects the key.
     pub fn new(node_key: &[u8]) -> Result<Self, HostError> {
-        MeshTlsConfig::build(node_key).map_err(HostError::unexpected).context("prepare TLS for the mesh")
+        MeshTlsConfig::build(node_key, ALPN_PROTOCOL).map_err(HostError::unexpected).context("prepare TLS for the mesh")
     }
 
-    fn build(node_key: &[u8]) -> Result<Self, Error> {
+    /// Builds the configurations for any protocol between nodes.
+    pub fn build(node_key: &[u8], protocol: &[u8]) -> Result<Self, Error> {
         let key = sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(node_key.to_vec()))?;
         let public_key = key.public_key().ok_or(Error::General("the node key has no public half".to_owned()))?;
         let certified = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public_key.to_vec())], key));
@@ -56,7 +57,7 @@ impl MeshTlsConfig {
         client.resumption = Resumption::disabled();
         client.enable_early_data = false;
         client.enable_sni = false;
-        client.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+        client.alpn_protocols = vec![protocol.to_vec()];
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
@@ -64,7 +65,7 @@ impl MeshTlsConfig {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         server.max_early_data_size = 0;
-        server.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+        server.alpn_protocols = vec![protocol.to_vec()];
         Ok(MeshTlsConfig { client: Arc::new(client), server: Arc::new(server) })
     }
 }
@@ -77,8 +78,13 @@ pub fn build_server_name() -> ServerName<'static> {
 /// Returns the node at the other end, which proved its key in the finished handshake. Returns `None` if it does
 /// not speak the mesh's protocol with a node key.
 pub fn identify_peer(connection: &CommonState) -> Option<NodeId> {
-    let speaks_mesh = connection.alpn_protocol() == Some(ALPN_PROTOCOL);
-    let [certificate] = connection.peer_certificates().filter(|_| speaks_mesh)? else { return None };
+    identify_node(connection, ALPN_PROTOCOL)
+}
+
+/// Does the same for any protocol between nodes.
+pub fn identify_node(connection: &CommonState, protocol: &[u8]) -> Option<NodeId> {
+    let speaks_protocol = connection.alpn_protocol() == Some(protocol);
+    let [certificate] = connection.peer_certificates().filter(|_| speaks_protocol)? else { return None };
     parse_node_key(certificate).map(|key| NodeId::from_key(&key))
 }
 

@@ -92,9 +92,12 @@ pub fn list_certificates(root: &SystemRoot, spec: &ControlPlaneSpec) -> (Vec<Cer
 
 /// Computes for each static pod a digest of the files that the pod reads only at its start, its program among them.
 pub fn digest_startup_files(root: &SystemRoot) -> BTreeMap<&'static str, String> {
-    let release = crate::host::node::read_active_release(root).map(|release| release.digest.0).unwrap_or_default();
+    let release = crate::host::node::read_active_release(root);
+    let release = release
+        .map(|it| format!("{} {:?} {:?}", it.digest, it.emulated_version, it.kubelet_version))
+        .unwrap_or_default();
     let digest = |name: &'static str| {
-        let mut hash = Sha256::new_with_prefix(release);
+        let mut hash = Sha256::new_with_prefix(&release);
         for path in static_pods::list_startup_files(name) {
             // A file that can't be read counts as empty. The pod itself reports the error.
             hash.update(std::fs::read(root.path(path)).unwrap_or_default());

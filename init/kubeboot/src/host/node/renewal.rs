@@ -14,9 +14,7 @@ use crate::host::admin::admin_cache;
 use crate::host::enrolment_client::{self, EnrolmentClient, EnrolmentResult, list_known_servers};
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::MembershipReply;
-use crate::host::node::ThisNode;
-use crate::host::node::joined_node_files;
-use crate::host::node::node_files;
+use crate::host::node::{ThisNode, joined_node_files, node_files};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
 
@@ -154,7 +152,7 @@ fn create_enrolment_client(
     this_node: &ThisNode,
     servers: Vec<ServerAddress>,
 ) -> Result<EnrolmentClient, HostError> {
-    let release = this_node.release.version.parse().map_err(HostError::unexpected)?;
+    let release = this_node.release.effective_version().map_err(HostError::unexpected)?;
     let credential = Credential::NodeKey(this_node.cluster.clone());
     EnrolmentClient::new(root, credential, &this_node.node, release, servers, this_node.pinned.clone())
 }
@@ -213,6 +211,7 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
         // Static pods use the host's network, so their manifests contain no MTU.
         mtu: 0,
         has_host_ca_certs: node_files::has_host_ca_certs(root),
+        emulated_version: this_node.release.emulated_version,
         startup_file_digests: node_files::digest_startup_files(root),
     }
 }

@@ -4,8 +4,9 @@
 use std::io::{self, ErrorKind, Read as _};
 use std::time::{Duration, Instant};
 
+use model::release::channel::MAX_INDEX_LENGTH;
 use model::settings::Settings;
-use reqwest::blocking::{Client, Response};
+use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::{NoProxy, Proxy, StatusCode, Url, header};
 
 use crate::host::error::{Context, HostError};
@@ -19,10 +20,12 @@ const MAX_ATTEMPTS: u32 = 6;
 
 /// A release on a web server.
 pub struct ReleaseDownload {
-    client: Client,
-    url: Url,
+    pub(super) client: Client,
+    pub(super) url: Url,
+    /// What a registry wants to see.
+    pub(super) bearer_token: Option<String>,
     range_timeout: Duration,
-    /// The open response, and the offset of its next byte in the file.
+    /// The open response of a server that ignores ranges, and the offset of its next byte in the file.
     stream: Option<(Response, u64)>,
 }
 
@@ -41,12 +44,22 @@ impl ReleaseDownload {
             let proxy = proxy.map_err(http::extract_cause).context("the proxy's URL is not valid")?;
             client = client.proxy(proxy.no_proxy(NoProxy::from_string(&egress.no_proxy.join(","))));
         }
-        Ok(ReleaseDownload { client: client.build().map_err(http::extract_cause)?, url, range_timeout, stream: None })
+        Ok(ReleaseDownload {
+            client: client.build().map_err(http::extract_cause)?,
+            url,
+            bearer_token: None,
+            range_timeout,
+            stream: None,
+        })
     }
 
-    /// Asks for the file from `offset` on. A server without ranges sends it from its start.
-    fn request_from(&self, offset: u64) -> io::Result<(Response, u64)> {
-        let request = self.client.get(self.url.clone()).header(header::RANGE, format!("bytes={offset}-"));
+    pub(super) fn build_request(&self, url: Url) -> RequestBuilder {
+        self.bearer_token.iter().fold(self.client.get(url), RequestBuilder::bearer_auth)
+    }
+
+    /// Asks for the bytes from `offset` to `end`. A server without ranges sends the whole file.
+    fn request_range(&self, offset: u64, end: u64) -> io::Result<(Response, u64)> {
+        let request = self.build_request(self.url.clone()).header(header::RANGE, format!("bytes={offset}-{}", end - 1));
         let response = request.send().map_err(http::extract_cause)?;
         match response.status() {
             StatusCode::PARTIAL_CONTENT => Ok((response, offset)),
@@ -58,8 +71,9 @@ impl ReleaseDownload {
     /// Fills `buffer` from `*filled` on, over one connection.
     fn receive(&mut self, offset: u64, buffer: &mut [u8], filled: &mut usize, deadline: Instant) -> io::Result<()> {
         let start = offset + *filled as u64;
-        let open = self.stream.take().filter(|(_, position)| *position == start);
-        let (mut response, mut position) = open.map_or_else(|| self.request_from(start), Ok)?;
+        let open = self.stream.take().filter(|(_, position)| *position <= start);
+        let (mut response, mut position) =
+            open.map_or_else(|| self.request_range(start, offset + buffer.len() as u64), Ok)?;
         while *filled < buffer.len() {
             let unwanted = start.saturating_sub(position) as usize;
             if Instant::now() >= deadline {
@@ -74,7 +88,7 @@ impl ReleaseDownload {
             position += count as u64;
             *filled += if unwanted > 0 { 0 } else { count };
         }
-        self.stream = Some((response, position));
+        self.stream = (response.status() == StatusCode::OK).then_some((response, position));
         Ok(())
     }
 
@@ -87,7 +101,8 @@ impl ReleaseDownload {
 impl RangeReader for ReleaseDownload {
     fn length(&mut self) -> io::Result<u64> {
         let no_length = || io::Error::other("the response has no Content-Length");
-        let length = self.request_from(0).and_then(|(response, _)| response.content_length().ok_or_else(no_length));
+        let length =
+            self.request_range(0, 1).and_then(|(response, _)| read_file_length(&response).ok_or_else(no_length));
         length.map_err(|error| self.name_server(&error))
     }
 
@@ -103,4 +118,21 @@ impl RangeReader for ReleaseDownload {
         }
         Ok(())
     }
+}
+
+fn read_file_length(response: &Response) -> Option<u64> {
+    match response.headers().get(header::CONTENT_RANGE) {
+        Some(range) => range.to_str().ok()?.rsplit_once('/')?.1.parse().ok(),
+        None => response.content_length(),
+    }
+}
+
+/// Sends a request for a small document. One deadline covers its whole body.
+pub(super) fn fetch_document(request: RequestBuilder) -> Result<Vec<u8>, HostError> {
+    let (response, mut body) = (request.timeout(RANGE_TIMEOUT / 4).send().map_err(http::extract_cause)?, Vec::new());
+    if response.status() != StatusCode::OK {
+        return Err(HostError::unexpected(format!("expected status 200, found {}", response.status())));
+    }
+    http::read_body(response, MAX_INDEX_LENGTH, &mut body)?;
+    Ok(body)
 }

@@ -17,7 +17,8 @@ use crate::host::wait::{self, TimeoutError};
 pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
     let read_device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
     let list = |folder| files::list_directory(&root.path(folder)).unwrap_or_default().into_iter();
-    let active = read_device(&root.path(paths::RELEASE_MOUNT));
+    let [active, kubelet] =
+        [paths::RELEASE_MOUNT, paths::KUBELET_RELEASE_MOUNT].map(|link| read_device(&root.path(link)));
     let mounts: Vec<_> =
         list(paths::MOUNTED_RELEASES).filter_map(|mount| Some((read_device(&mount.join("bin"))?, mount))).collect();
     let describe = |folder: PathBuf| {
@@ -30,6 +31,7 @@ pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
             "kubeboot" => format!("kubeboot-{}", arguments.next()?),
             name => name.to_owned(),
         };
+        let active = if matches!(program.as_str(), "kubelet" | "kube-proxy") { kubelet } else { active };
         Some(ReleaseProcess { pid, program, mount, is_from_active_release: Some(device) == active })
     };
     list("/proc").filter_map(describe).collect()

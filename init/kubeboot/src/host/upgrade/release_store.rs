@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 use model::paths;
 use model::release::compatibility::{IncompatibleReleaseError, find_boot_errors};
 use model::release::manifest::Digest;
-use model::release::{ReleaseKeys, ReleaseReadError, VerifiedRelease};
+use model::release::{ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
 use model::slots::{
     ActiveRelease, CheckedBy, ReleaseLocation, Slot, SlotEvent, Slots, StagedFileState, UnusableReleaseError,
+    list_committed_releases,
 };
 use tracing::warn;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::machine::releases;
+use crate::host::machine::releases::locate_release_file;
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::slot_table;
 use crate::host::upgrade::staging::IncomingRelease;
@@ -35,10 +37,8 @@ pub struct StoredRelease {
     pub verified: VerifiedRelease,
 }
 
-/// Returns the path of a release's file on `/var`.
-pub fn locate_release_file(root: &SystemRoot, digest: Digest) -> PathBuf {
-    root.path(paths::RELEASES).join(format!("{digest}.release"))
-}
+/// A function that mounts a release and returns its mount point. Tests pass their own.
+pub type MountRelease<'a> = &'a mut dyn FnMut(&StoredRelease) -> Result<PathBuf, UnusableReleaseError>;
 
 impl ReleaseStore {
     pub fn open(root: &SystemRoot) -> Result<Self, HostError> {
@@ -49,8 +49,8 @@ impl ReleaseStore {
         })
     }
 
-    /// Checks the signature, the digest, the OS level, the lowest allowed release and revocations. No revocation applies
-    /// to the factory release: the OS image vouches for it, and a machine must always have something to run.
+    /// Checks the signature, the digest, the OS level, the lowest allowed release and revocations. No revocation
+    /// applies to the factory release: the OS image vouches for it, and a machine must always have something to run.
     pub fn check_release(
         &self,
         slots: &Slots,
@@ -63,15 +63,58 @@ impl ReleaseStore {
         let file =
             digest.map_or_else(|| self.root.path(paths::FACTORY_RELEASE), |it| locate_release_file(&self.root, it));
         let verified = releases::open_release(&file, &self.keys).map_err(|error| name_file(&file, error))?;
-        if digest.is_some_and(|digest| digest != verified.digest) {
+        let is_os_image = location == ReleaseLocation::Slot(Slot::Os);
+        if digest.is_some_and(|digest| digest != verified.digest) || verified.manifest.os_image.is_some() != is_os_image
+        {
             return Err(UnusableReleaseError::Replaced(verified.manifest.version));
         }
         let is_revoked = digest.is_some() && slots.revoked_keys.contains(&verified.key);
         let revocation = is_revoked.then_some(IncompatibleReleaseError::RevokedKey(verified.key));
-        match find_boot_errors(&verified.manifest, self.os_level, slots.lowest_allowed).pop().or(revocation) {
+        match find_boot_errors(&verified.manifest, self.os_level, slots.lowest_allowed.filter(|_| !is_os_image))
+            .pop()
+            .or(revocation)
+        {
             Some(error) => Err(UnusableReleaseError::NotAllowed(error)),
             None => Ok(StoredRelease { location, file, verified }),
         }
+    }
+
+    /// Makes a mounted release the active one. During a minor upgrade, the kubelet stays with the previous release.
+    pub fn activate_release(
+        &self,
+        slots: &Slots,
+        mount_point: &Path,
+        mut active: ActiveRelease,
+        mount: MountRelease<'_>,
+    ) -> Result<ActiveRelease, HostError> {
+        let minor = slots.find_content(active.location).and_then(|content| content.minor.as_ref());
+        let kubelet = minor.and_then(|minor| self.mount_previous_release(slots, minor.previous, mount));
+        active.kubelet_version = kubelet.as_ref().and(minor).map(|minor| minor.previous);
+        active.emulated_version =
+            slots.find_emulated_version(active.location, active.version.parse().map_err(HostError::unexpected)?);
+        replace_link(&self.root.path(paths::KUBELET_RELEASE_MOUNT), kubelet.as_deref().unwrap_or(mount_point))?;
+        replace_link(&self.root.path(paths::RELEASE_MOUNT), mount_point)?;
+        write_active_release(&self.root, &active).map(|()| active)
+    }
+
+    fn mount_previous_release(
+        &self,
+        slots: &Slots,
+        previous: ReleaseVersion,
+        mount: MountRelease<'_>,
+    ) -> Option<PathBuf> {
+        // The lowest allowed release protects etcd's data, which no kubelet reads.
+        let mut slots = slots.clone();
+        slots.lowest_allowed = None;
+        let mount_point = list_committed_releases(&slots)
+            .into_iter()
+            .filter_map(|(location, _)| self.check_release(&slots, location).ok())
+            .filter(|release| release.verified.manifest.version == previous)
+            .find_map(|release| mount(&release).ok());
+        if mount_point.is_none() {
+            warn!("release {previous} can't be used, so the new kubelet runs early. Fix: finish the cluster's upgrade");
+        }
+        mount_point
     }
 
     /// Reads the whole file of a slot, and discards the copy if it is proven damaged.
@@ -113,19 +156,19 @@ impl StoredRelease {
             checked_by: if self.location == ReleaseLocation::Factory { CheckedBy::Image } else { CheckedBy::Verity },
             boot_count,
             skipped: Vec::new(),
+            emulated_version: None,
+            kubelet_version: None,
         }
     }
 }
 
-/// Makes a mounted release the active one. The path of each program exists at every moment.
-pub fn activate_release(root: &SystemRoot, mount_point: &Path, active: &ActiveRelease) -> Result<(), HostError> {
-    let link = root.path(paths::RELEASE_MOUNT);
-    let temporary = paths::derive_temp_path(&link)?;
+/// Replaces a symbolic link, so that its path exists at every moment.
+pub(super) fn replace_link(link: &Path, target: &Path) -> Result<(), HostError> {
+    let temporary = paths::derive_temp_path(link)?;
     let _ = std::fs::remove_file(&temporary);
-    std::os::unix::fs::symlink(mount_point, &temporary)
-        .and_then(|()| std::fs::rename(&temporary, &link))
-        .context(format!("can't link {}", paths::RELEASE_MOUNT))?;
-    write_active_release(root, active)
+    std::os::unix::fs::symlink(target, &temporary)
+        .and_then(|()| std::fs::rename(&temporary, link))
+        .context(format!("can't link {}", link.display()))
 }
 
 /// Replaces the record of the active release.

@@ -9,6 +9,7 @@ use model::upgrade::UpgradeOptions;
 
 use crate::host::error::HostError;
 use crate::host::root::SystemRoot;
+use crate::host::upgrade::local_blocks::LocalBlocks;
 use crate::host::upgrade::slot_table;
 use crate::host::upgrade::staging::{self, IncomingRelease, RangeReader};
 
@@ -57,8 +58,10 @@ impl TestMachine {
     pub fn stage(&self, slot: Slot, reader: &mut dyn RangeReader) -> Result<Slots, HostError> {
         let _lock = staging::lock_maintenance(&self.root)?;
         let mut incoming = IncomingRelease::open(reader, &sample::keys()).map_err(HostError::unexpected)?;
-        incoming.copy_to_disk(&self.root, &mut |_, _| Ok(())).map_err(HostError::unexpected)?;
-        staging::request_trial(&self.root, slot, &incoming.release, UpgradeOptions::DEFAULT, "")
+        incoming
+            .copy_to_disk(&self.root, &LocalBlocks::default(), &mut |_, _| Ok(()))
+            .map_err(HostError::unexpected)?;
+        staging::request_trial(&self.root, slot, &incoming.release, UpgradeOptions::DEFAULT, None, "")
     }
 
     pub fn record(&self, slot: Slot, event: SlotEvent) {

@@ -8,16 +8,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use model::paths;
+use model::release::manifest::Digest;
 use model::release::verity::BlockVerifier;
-use model::release::{ReleaseKeys, ReleaseReadError, ReleaseTail, VerifiedRelease};
+use model::release::{ReleaseKeys, ReleaseReadError, ReleaseTail, ReleaseVersion, VerifiedRelease};
 use model::slots::{Slot, SlotEvent, Slots};
 use model::upgrade::UpgradeOptions;
+use model::upgrade::minor::MinorUpgrade;
 use nix::fcntl::Flock;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file;
+use crate::host::machine::releases::locate_release_file;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::locate_release_file;
+use crate::host::upgrade::local_blocks::LocalBlocks;
 use crate::host::upgrade::slot_table;
 use crate::host::{clock, files};
 
@@ -114,13 +117,20 @@ impl<'a> IncomingRelease<'a> {
         Ok(self.release)
     }
 
-    /// Copies the release to `/var`. Only an interrupted transfer leaves a partial file. Needs [`lock_maintenance`].
-    pub fn copy_to_disk(&mut self, root: &SystemRoot, report: ReportProgress<'_>) -> Result<(), CopyError> {
+    /// Copies the release to `/var`, and returns how many bytes came from its source. Only an interrupted transfer
+    /// leaves a partial file. Needs [`lock_maintenance`].
+    pub fn copy_to_disk(
+        &mut self,
+        root: &SystemRoot,
+        local: &LocalBlocks,
+        report: ReportProgress<'_>,
+    ) -> Result<u64, CopyError> {
         let partial = root.path(paths::RELEASES).join(PARTIAL_FILE);
         let target = locate_release_file(root, self.release.digest);
-        let result = self.fill_file(&partial, report).and_then(|()| {
+        let result = self.fill_file(&partial, local, report).and_then(|fetched| {
             std::fs::rename(&partial, &target)?;
-            Ok(files::sync_parent(&target)?)
+            files::sync_parent(&target)?;
+            Ok(fetched)
         });
         if matches!(result, Err(CopyError::Refused(_) | CopyError::Write(_))) {
             let _ = files::remove_file(&partial);
@@ -128,20 +138,24 @@ impl<'a> IncomingRelease<'a> {
         result
     }
 
-    fn fill_file(&mut self, path: &Path, report: ReportProgress<'_>) -> Result<(), CopyError> {
+    fn fill_file(&mut self, path: &Path, local: &LocalBlocks, report: ReportProgress<'_>) -> Result<u64, CopyError> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
         let mut file = options.open(path)?;
         let (mut buffer, total) = (vec![0; CHUNK_LENGTH], self.release.manifest.verity.hash_offset);
-        let mut is_resuming = true;
+        let (mut is_resuming, mut fetched) = (true, self.tail.bytes.len() as u64);
         for (offset, length) in self.list_chunks() {
             let chunk = &mut buffer[..length];
             is_resuming = is_resuming
                 && file.read_exact_at(chunk, offset).is_ok()
                 && self.verifier.verify_blocks(offset, chunk).is_ok();
             if !is_resuming {
-                self.reader.read_range(offset, chunk).map_err(CopyError::Interrupted)?;
-                self.verifier.verify_blocks(offset, chunk)?;
+                if let Some(missing) = local.fill_chunk(&self.verifier, offset, chunk) {
+                    let (start, blocks) = (offset + missing.start as u64, &mut chunk[missing]);
+                    self.reader.read_range(start, blocks).map_err(CopyError::Interrupted)?;
+                    self.verifier.verify_blocks(start, blocks)?;
+                    fetched += blocks.len() as u64;
+                }
                 file.seek(SeekFrom::Start(offset))?;
                 files::write_contents(&mut file, chunk)?;
             }
@@ -154,7 +168,8 @@ impl<'a> IncomingRelease<'a> {
         file.set_len(total)?;
         file.seek(SeekFrom::End(0))?;
         files::write_contents(&mut file, self.tail.bytes_after_image(&self.release))?;
-        Ok(flush_file(&file)?)
+        flush_file(&file)?;
+        Ok(fetched)
     }
 
     fn list_chunks(&self) -> impl Iterator<Item = (u64, usize)> + use<> {
@@ -169,18 +184,27 @@ pub fn request_trial(
     slot: Slot,
     release: &VerifiedRelease,
     options: UpgradeOptions,
+    emulated_version: Option<ReleaseVersion>,
     reason: &str,
 ) -> Result<Slots, HostError> {
     let result = slot_table::update_slots(root, |slots| {
-        slots.stage_release(slot, release.digest, release.manifest.version, options)?;
+        slots.stage_release(slot, release.digest, release.manifest.target_version(), options)?;
+        slots.slots.entry(slot).and_modify(|content| content.minor = emulated_version.map(MinorUpgrade::new));
         slots.apply_event((slot, release.digest), SlotEvent::Request, reason, clock::unix_seconds())
     });
-    let slots = slot_table::read_slots(root)?;
+    remove_unused_files(root, None)?;
+    result
+}
+
+/// Deletes the files that no slot names, except for `kept`. Needs [`lock_maintenance`].
+pub fn remove_unused_files(root: &SystemRoot, kept: Option<Digest>) -> Result<(), HostError> {
+    let used = slot_table::read_slots(root)?.slots.into_values().map(|content| content.digest).chain(kept);
+    let used: Vec<_> = used.map(|digest| locate_release_file(root, digest)).collect();
     for file in files::list_directory(&root.path(paths::RELEASES)).unwrap_or_default() {
-        if !slots.slots.values().any(|content| locate_release_file(root, content.digest) == file) {
+        if !used.contains(&file) {
             // The next upgrade tries again.
             let _ = files::remove_file(&file);
         }
     }
-    result
+    Ok(())
 }

@@ -9,6 +9,7 @@ use model::upgrade::status::{ReleaseStatus, UpgradeProgress};
 use tracing::warn;
 
 use crate::host::error::HostError;
+use crate::host::machine::releases;
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::slot_table;
 use crate::host::{files, node};
@@ -52,5 +53,5 @@ pub fn write_progress(root: &SystemRoot, progress: &UpgradeProgress) {
 /// Reads the progress last: the supervisor announces a task before it changes the table or the active release.
 pub fn read_release_status(root: &SystemRoot) -> Result<ReleaseStatus, HostError> {
     let (active, table) = (node::read_active_release(root)?, slot_table::read_slots(root)?);
-    Ok(ReleaseStatus { active, table, progress: read_progress(root) })
+    Ok(ReleaseStatus { active, os_image: releases::read_running_os_image(root)?, table, progress: read_progress(root) })
 }

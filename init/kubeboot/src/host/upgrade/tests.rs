@@ -10,9 +10,12 @@ use model::settings::Settings;
 use model::slots::{Slot, SlotEvent};
 
 use crate::host::files::{self, disk_space};
+use crate::host::machine::releases::locate_release_file;
 use crate::host::upgrade::download::ReleaseDownload;
+use crate::host::upgrade::local_blocks::LocalBlocks;
+use crate::host::upgrade::oci::open_artifact;
 use crate::host::upgrade::sample::{TestMachine, build_release};
-use crate::host::upgrade::staging::RangeReader;
+use crate::host::upgrade::staging::{IncomingRelease, RangeReader, lock_maintenance};
 
 fn count_files(machine: &TestMachine) -> usize {
     files::list_directory(&machine.root.path(paths::RELEASES)).unwrap().len()
@@ -96,7 +99,7 @@ fn start_server(respond: Respond) -> String {
             let head: Vec<_> =
                 BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
             let offset =
-                head.iter().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
+                head.iter().find_map(|line| line.strip_prefix("range: bytes=")?.split('-').next()?.parse().ok());
             let _ = respond(&mut stream, &file, offset.unwrap_or_default());
         }
     });
@@ -152,4 +155,52 @@ fn hostile_server_is_bounded_in_bytes_and_time() {
         let error = machine.stage(Slot::A, &mut download).unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("secret"), "{error}");
     }
+}
+
+#[test]
+fn local_blocks_are_not_fetched_unless_they_are_damaged() {
+    let (release, mut damaged) = (build_release(2), build_release(1));
+    damaged[4100] ^= 1;
+    for (factory, missing) in [(build_release(1), 0), (damaged, 4096)] {
+        let (machine, mut source) = (TestMachine::create(), release.clone());
+        machine.write_file(paths::FACTORY_RELEASE, &factory);
+        let (_lock, local) =
+            (lock_maintenance(&machine.root).unwrap(), LocalBlocks::collect(&machine.root, &sample::keys()));
+        let mut incoming = IncomingRelease::open(&mut source, &sample::keys()).unwrap();
+        // The tail of a release this small is all of it.
+        assert_eq!(
+            incoming.copy_to_disk(&machine.root, &local, &mut |_, _| Ok(())).unwrap(),
+            release.len() as u64 + missing
+        );
+        assert_eq!(std::fs::read(locate_release_file(&machine.root, incoming.release.digest)).unwrap(), release);
+    }
+}
+
+#[test]
+fn registry_gets_the_token_that_it_asks_for() {
+    let (listener, layer) = (TcpListener::bind("127.0.0.1:0").unwrap(), format!("sha256:{}", "a".repeat(64)));
+    let (url, mut settings) = (format!("http://{}", listener.local_addr().unwrap()), Settings::default());
+    settings.registry.mirrors.insert("registry.invalid".into(), vec![url.clone()]);
+    let respond = move |mut stream: TcpStream| {
+        let head: String =
+            BufReader::new(&stream).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
+        let body = match head.split(' ').nth(1).unwrap() {
+            "/token?scope=pull" => br#"{"token": "abc"}"#.to_vec(),
+            _ if !head.contains("Bearer abc") => {
+                return write!(
+                    stream,
+                    "HTTP/1.0 401 X\r\nWWW-Authenticate: Bearer realm=\"{url}/token\",scope=\"pull\"\r\n\r\n"
+                );
+            }
+            "/v2/a/b/manifests/stable" => serde_json::json!({"layers": [{"digest": layer}]}).to_string().into(),
+            path if path == format!("/v2/a/b/blobs/{layer}") => build_release(2),
+            _ => Vec::new(),
+        };
+        send_response(&mut stream, 200, body.len(), &body)
+    };
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| _ = respond(stream)));
+    let machine = TestMachine::create();
+    machine
+        .stage(Slot::A, &mut open_artifact(&machine.root, &settings, "oci://registry.invalid/a/b:stable").unwrap())
+        .unwrap();
 }

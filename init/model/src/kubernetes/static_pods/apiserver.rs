@@ -65,6 +65,8 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("kubelet-client-certificate", pki("apiserver-kubelet-client.crt")),
         ("kubelet-client-key", pki("apiserver-kubelet-client.key")),
         ("kubelet-preferred-address-types", "InternalIP,ExternalIP,Hostname".to_owned()),
+        // While versions are mixed, an API server passes on the requests that only another one can serve (KEP-4020).
+        ("peer-ca-file", pki("ca.crt")),
         ("proxy-client-cert-file", pki("front-proxy-client.crt")),
         ("proxy-client-key-file", pki("front-proxy-client.key")),
         ("requestheader-allowed-names", "front-proxy-client".to_owned()),

@@ -121,7 +121,7 @@ impl StaticPod {
         }
         let mounts: Vec<&Mount> = self.mounts.iter().chain([&RELEASE_MOUNT]).collect();
         let spec = json!({
-            "containers": [self.container(&mounts)],
+            "containers": [self.container(context, &mounts)],
             "hostNetwork": true,
             "priority": 2_000_001_000,
             "priorityClassName": "system-node-critical",
@@ -144,8 +144,10 @@ impl StaticPod {
         })
     }
 
-    fn container(&self, mounts: &[&Mount]) -> Value {
+    fn container(&self, context: &RenderContext<'_>, mounts: &[&Mount]) -> Value {
         let mut flags = self.flags.clone();
+        let emulated = context.emulated_version.filter(|_| self.name != etcd::NAME);
+        flags.extend(emulated.map(|version| ("emulated-version", version.format_minor())));
         flags.sort();
         let program = [format!("{}/bin/{}", paths::RELEASE_MOUNT, self.name)];
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));

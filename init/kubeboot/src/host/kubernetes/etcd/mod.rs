@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::{ApiClient, ApiError};
+use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};
 
@@ -123,12 +124,23 @@ pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(
     Ok((EtcdClient::new(root, url)?, members))
 }
 
-/// Checks that every member of etcd answers with a quorum, so that this machine's member may stop for a while.
-pub fn check_all_members(root: &SystemRoot, own_address: IpAddr) -> Result<(), HostError> {
-    let members = EtcdClient::new(root, &format_client_url(own_address))?.list_members()?;
-    members.iter().filter(|member| !member.is_learner).try_for_each(|member| {
-        connect_to_healthy_member(root, &member.client_urls).map(drop).context(format!("etcd's member {}", member.name))
-    })
+/// Checks that this control plane may stop: every voting member answers, and the API server beside each other one is
+/// ready.
+pub fn check_other_control_planes(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    let own = this_node.node.address;
+    let members = EtcdClient::new(root, &format_client_url(own))?.list_members()?;
+    for member in members.iter().filter(|member| !member.is_learner) {
+        connect_to_healthy_member(root, &member.client_urls).context(format!("etcd's member {}", member.name))?;
+        let addresses =
+            member.peer_urls.iter().filter_map(|url| url.strip_prefix("https://")?.parse::<SocketAddr>().ok());
+        for address in addresses.filter(|address| address.ip() != own) {
+            let api = this_node.api_client_at(root, (address.ip(), model::kubernetes::API_PORT).into())?;
+            if api.get_text("/readyz").context(format!("the API server of {}", member.name))?.0 != 200 {
+                return Err(HostError::unexpected(format!("the API server of {} is not ready", member.name)));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Requests to etcd members. Tests replace it.

@@ -148,6 +148,7 @@ pub fn install_restored_data(root: &SystemRoot) -> io::Result<bool> {
     if !files::exists(&restored) {
         return Ok(false);
     }
+    files::write_atomic(&root.path(paths::RESTORE_MARKER), b"", 0o600)?;
     if files::exists(&member) {
         remove_folder(&replaced)?;
         rename_durably(&member, &replaced)?;

@@ -1,10 +1,13 @@
-//! `kubeboot upgrade`: sends a release to a machine, and follows its trial.
+//! `kubeboot upgrade`: sends a release or an OS image to a machine, and follows its trial or the cluster's upgrade.
+
+pub(super) mod cluster;
 
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use model::cluster_upgrade::plan::ClusterPlan;
 use model::console_text::{ErrorReport, LastMessage};
 use model::exit::Exit;
 use model::slots::{HistoryEntry, SlotState};
@@ -32,7 +35,10 @@ pub(super) const REBOOT_ALLOWANCE: Duration = Duration::from_secs(30 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
+#[command(subcommand_negates_reqs = true)]
 #[command(after_help = "Examples:\n  \
+    kubeboot --node 10.0.0.10 upgrade kubeboot-1.37.2-2.release --cluster --wait\n  \
+    kubeboot --node 10.0.0.10 upgrade 1.37 --cluster --plan\n  \
     kubeboot --node 10.0.0.11 upgrade kubeboot-1.37.2-2.release --plan\n  \
     kubeboot --node 10.0.0.11 upgrade kubeboot-1.37.2-2.release --wait\n  \
     kubeboot --node 10.0.0.11 upgrade https://example.org/kubeboot-1.37.2-2.release --reboot\n  \
@@ -40,13 +46,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
     Pods keep running, unless the machine reboots. It commits the release when its health checks keep passing, and\n\
     otherwise returns to the committed one by itself. An interrupted transfer continues when the command is repeated.\n\n\
     Exit status: 0 when the trial was requested (with --wait: committed), 1 when the upgrade failed, 5 when there is no\n\
-    verdict yet, 7 when the release is refused.")]
+    verdict yet, 7 when the release is refused. A minor upgrade that waits for its finish has the status 0.")]
 pub struct Args {
-    /// A file on this computer, a URL that the machine downloads, or volume:LABEL/PATH on a volume of the machine
-    #[arg(value_name = "FILE|URL")]
-    source: String,
+    #[command(subcommand)]
+    command: Option<cluster::ClusterCommand>,
+    /// A file on this computer, an http(s) or oci URL, a version in the cluster's channel, or volume:LABEL/PATH
+    #[arg(value_name = "FILE|URL|VERSION", required = true)]
+    source: Option<String>,
+    /// Upgrade every node: control planes one at a time, then workers. The subcommands always mean the cluster
+    #[arg(long, global = true)]
+    cluster: bool,
     /// Change nothing: show what would restart, the disk space, and the rules that refuse the release
-    #[arg(long, conflicts_with = "wait")]
+    #[arg(long, alias = "dry-run", conflicts_with = "wait")]
     plan: bool,
     /// Drain the node and reboot into the release, instead of swapping its programs while pods run
     #[arg(long)]
@@ -54,24 +65,47 @@ pub struct Args {
     /// Wait for the verdict
     #[arg(long)]
     wait: bool,
-    /// Accept a condemned or an older release, and an unhealthy etcd or node. Nothing else is waived
+    /// Accept a condemned or an older release, and without --cluster an unhealthy etcd or node
     #[arg(long)]
     force: bool,
     /// How long all health checks must keep passing
-    #[arg(long, value_name = "SECONDS", default_value_t = UpgradeOptions::DEFAULT.hold)]
+    #[arg(long, value_name = "SECONDS", value_parser = output::parse_seconds_argument)]
+    #[arg(default_value_t = UpgradeOptions::DEFAULT.hold)]
     hold: u32,
     /// How long health checks may fail before the machine returns to the committed release
-    #[arg(long, value_name = "SECONDS", default_value_t = UpgradeOptions::DEFAULT.timeout)]
+    #[arg(long, value_name = "SECONDS", value_parser = output::parse_seconds_argument)]
+    #[arg(default_value_t = UpgradeOptions::DEFAULT.timeout)]
     timeout: u32,
     #[command(flatten)]
     drain: DrainArgs,
     /// Output format
-    #[arg(long, short, value_enum, default_value_t)]
+    #[arg(long, short, value_enum, default_value_t, global = true)]
     output: OutputFormat,
 }
 
+impl Args {
+    fn to_options(&self) -> UpgradeOptions {
+        let Args { reboot, force, hold, timeout, .. } = *self;
+        UpgradeOptions { reboot, force, hold, timeout, drain_timeout: self.drain.timeout(), ..UpgradeOptions::DEFAULT }
+    }
+}
+
 pub fn run(args: &Args, target: &Target) -> Exit {
-    output::finish_command("upgrade", args.output, upgrade_machine(args, target))
+    let result = match &args.command {
+        Some(_) if args.source.is_some() || args.plan || args.wait || args.to_options() != UpgradeOptions::DEFAULT => {
+            let reason = "the arguments before the subcommand are for starting an upgrade";
+            Err(build_error(
+                Exit::BadInput,
+                "Nothing was done",
+                reason,
+                "leave them out; --wait goes after the subcommand.",
+            ))
+        }
+        Some(command) => cluster::run_subcommand(command, target, args.output),
+        None if args.cluster => cluster::upgrade_cluster(args, target),
+        None => upgrade_machine(args, target),
+    };
+    output::finish_command("upgrade", args.output, result)
 }
 
 fn upgrade_machine(args: &Args, target: &Target) -> Result<Exit, CommandError> {
@@ -101,7 +135,7 @@ fn upgrade_machine(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     let (last, status) = follow_history(target, args.output, requested, limit, |status| {
         let last = status.table.history.iter().rfind(|entry| entry.digest == plan.digest)?;
         let is_postponed =
-            last.state == SlotState::Pending && last.number > requested && status.active.digest != plan.digest;
+            last.state == SlotState::Pending && last.number > requested && !status.runs(plan.to, plan.digest);
         (status.is_settled() || (is_postponed && !status.progress.is_swapping)).then(|| (last.clone(), status.clone()))
     })?;
     if last.state != SlotState::Committed {
@@ -128,19 +162,19 @@ fn explain_outcome(last: &HistoryEntry, status: &ReleaseStatus) -> CommandError 
 #[derive(Default)]
 struct UpgradeAnswer {
     plan: Option<UpgradePlan>,
-    /// The number of the request in the machine's history.
+    cluster_plan: Option<ClusterPlan>,
+    /// The number of the request in the history of the machine, or of the cluster.
     requested: Option<u64>,
 }
 
 fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Result<Exit, CommandError> {
-    let (source, file) = open_source(&args.source)?;
-    let Args { reboot, force, hold, timeout, plan: plan_only, .. } = *args;
-    let options = UpgradeOptions { reboot, force, hold, timeout, drain_timeout: args.drain.timeout() };
+    let (source, file) = open_source(args.source.as_deref().unwrap_or_default())?;
     let request = AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
         source,
-        options,
-        plan_only,
+        options: args.to_options(),
+        plan_only: args.plan,
         now: clock::unix_seconds(),
+        cluster: args.cluster,
     });
     request.validate()?;
     let style =
@@ -150,6 +184,9 @@ fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Res
         // A later release may send messages that this one does not know.
         match serde_json::from_str(line) {
             Ok(UpgradeMessage::Plan(plan)) => print_progress(args.output, &answer.plan.insert(plan).render()),
+            Ok(UpgradeMessage::ClusterPlan(plan)) => {
+                print_progress(args.output, &answer.cluster_plan.insert(plan).render())
+            }
             Ok(UpgradeMessage::Progress { done, total }) => {
                 bar.set_length(total);
                 bar.set_position(done);
@@ -166,10 +203,18 @@ type OfferedFile = Option<Box<dyn RangeReader>>;
 
 fn open_source(text: &str) -> Result<(ReleaseSource, OfferedFile), CommandError> {
     let reject = |reason: String| {
-        build_error(Exit::BadInput, SUMMARY, reason, "name a release file, an http(s) URL or volume:LABEL/PATH.")
+        build_error(
+            Exit::BadInput,
+            SUMMARY,
+            reason,
+            "name a release file, an http(s) or oci URL, a version, or volume:LABEL/PATH. To see, pause or undo an \
+             upgrade: kubeboot upgrade status, kubeboot upgrade pause, kubeboot rollback.",
+        )
     };
+    if let Some(source) = ReleaseSource::parse_remote(text) {
+        return Ok((source, None));
+    }
     match text.split_once("://") {
-        Some(("http" | "https", _)) => Ok((ReleaseSource::Url(text.to_owned()), None)),
         Some((scheme, _)) => Err(reject(format!("the scheme {scheme} is not supported"))),
         None if text.starts_with("volume:") => {
             Ok((ReleaseSource::Volume(text.parse().map_err(str::to_owned).map_err(reject)?), None))

@@ -1,0 +1,47 @@
+//! Turns a folder of releases and OS images into a channel, by signing an index of them.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use model::release::channel::{ChannelEntry, ChannelIndex, INDEX_FILE, INDEX_SIGNATURE_FILE};
+use model::release::timestamp::Timestamp;
+use model::release::{ReleaseKeys, read_release};
+
+use crate::cache::Cache;
+use crate::signing_keys::{SigningKeyName, SigningKeyStore};
+
+/// Indexes every `*.release` in the folder. The index expires at `expires`, or else with the last of its files.
+///
+/// # Errors
+/// The folder has no such file, or one that is not genuine.
+pub fn write_channel_index(
+    cache: &Cache,
+    folder: &Path,
+    key: SigningKeyName,
+    expires: Option<Timestamp>,
+) -> Result<ChannelIndex> {
+    let (store, mut files, mut last_expiry) = (SigningKeyStore::open(cache)?, Vec::new(), None);
+    let keys = ReleaseKeys::parse(&store.public_keys()?)?;
+    for entry in fs::read_dir(folder).with_context(|| format!("Cannot list {}", folder.display()))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".release") {
+            let release = read_release(&mut File::open(folder.join(&name))?, &keys)
+                .with_context(|| format!("Cannot use {name}"))?;
+            let (version, platform) =
+                (release.manifest.target_version(), release.manifest.os_image.map(|it| it.platform));
+            files.push(ChannelEntry { version, digest: release.digest, name, platform });
+            last_expiry = last_expiry.max(Some(release.manifest.expires));
+        }
+    }
+    files.sort_by_key(|entry| entry.version);
+    let last_expiry = last_expiry.with_context(|| format!("{} has no *.release file", folder.display()))?;
+    let index = ChannelIndex { expires: expires.unwrap_or(last_expiry), files };
+    let text = serde_json::to_string_pretty(&index)?;
+    let signature = store.sign(key, text.as_bytes(), "kubeboot channel")?;
+    for (name, contents) in [(INDEX_FILE, text), (INDEX_SIGNATURE_FILE, signature)] {
+        fs::write(folder.join(name), contents)
+            .with_context(|| format!("Cannot write {name} in {}", folder.display()))?;
+    }
+    Ok(index)
+}

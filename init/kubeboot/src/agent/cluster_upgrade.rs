@@ -1,0 +1,200 @@
+//! This node's part in its cluster's upgrade: it reports its release, and acts when it holds the upgrade lease. A
+//! control plane also grants the leases. All this has its own thread, because a transfer or a drain takes minutes.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::Duration;
+
+use crate::agent::watches;
+use crate::agent::watches::DependentTasks;
+use crate::host::cluster_upgrade::steps::StepHindrance;
+use crate::host::cluster_upgrade::{distribution, rollout, steps, store};
+use crate::host::enrolment::store::{CONFIG_MAPS_PATH, RenewableApiClient};
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::api::ApiClient;
+use crate::host::kubernetes::api::watch::WatchTarget;
+use crate::host::machine::releases::list_stored_files;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::supervisor_channel::read_release_status;
+use crate::host::upgrade::surroundings;
+use crate::host::{clock, files, runtime, supervise, wait};
+use model::cluster_upgrade::controller::advance_rollout;
+use model::cluster_upgrade::holder::judge_step;
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::report::{NodeReport, StepProgress};
+use model::cluster_upgrade::{Rollout, UpgradeLease, UpgradeState, limit_text, object};
+use model::paths;
+use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
+use tracing::info;
+
+/// The shortest pause between two rounds.
+const BUSY_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an idle node looks at its own slots, and a control plane for nodes to catch up.
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the object is read and the report is written, although neither seems to have changed.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
+/// How long a step may keep failing to begin before it stops the rollout.
+const RETRY_LIMIT: Duration = Duration::from_secs(120);
+
+pub(super) fn start_threads(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<()> {
+    let server_root = root.clone();
+    runtime::spawn_thread("distribution", move || {
+        let serve = || distribution::serve_files(&server_root).map(|never| match never {});
+        supervise::run_with_restarts(serve, |reason| info!("releases can't be passed on to other nodes: {reason}"));
+    })?;
+    let target = WatchTarget::new(CONFIG_MAPS_PATH, format!("fieldSelector=metadata.name%3D{}", object::NAME));
+    let mut participant = Participant {
+        root: root.clone(),
+        this_node: this_node.clone(),
+        api: api.clone(),
+        changes: watches::watch_targets(api, vec![(target, &[])])?,
+        memory: Memory::default(),
+    };
+    runtime::spawn_thread("upgrade", move || {
+        let run_round = || participant.run_round().map(ControlFlow::Continue);
+        supervise::run_with_restarts(run_round, |reason| info!("the cluster's upgrade is not followed: {reason}"));
+    })
+}
+
+struct Participant {
+    root: SystemRoot,
+    this_node: ThisNode,
+    api: Arc<RenewableApiClient>,
+    changes: Receiver<DependentTasks>,
+    memory: Memory,
+}
+
+/// Saves requests and bounds retries. Nothing is lost with it.
+#[derive(Default)]
+struct Memory {
+    /// None if the object may have changed.
+    object: Option<UpgradeObject>,
+    published: Option<NodeReport>,
+    next_resync: Duration,
+    /// The configuration with which the channel was last read, and when that is due again.
+    channel_check: (BTreeMap<String, String>, Duration),
+    /// A lease whose step has not begun, why, and since when errors are the cause.
+    hindrance: Option<(u64, StepProgress, Duration)>,
+}
+
+impl Participant {
+    fn run_round(&mut self) -> Result<(), HostError> {
+        let api = self.api.api();
+        self.resync_if_due(&api)?;
+        let object = self.memory.object.take().map_or_else(|| store::read_object(&api), Ok)?;
+        let is_busy = self.follow_lease(&api, &object.state)?;
+        let (start, controls) = (clock::monotonic(), self.this_node.is_control_plane() && !is_busy);
+        if controls && object.state.rollout.is_some() {
+            let Ok(()) = store::update_object(&api, |object, nodes| {
+                advance_rollout(object, nodes, clock::unix_seconds());
+                Ok::<_, Infallible>(())
+            })?;
+        }
+        // Listing thousands of nodes takes seconds, and must remain a small part of an API server's work.
+        let cost = clock::monotonic() - start;
+        let pause = match object.state.find_running_rollout().is_none() {
+            _ if is_busy => BUSY_INTERVAL,
+            false if controls => (cost * 10).clamp(BUSY_INTERVAL * 6, IDLE_INTERVAL * 2),
+            _ => (cost * 100).clamp(IDLE_INTERVAL, RESYNC_INTERVAL),
+        };
+        if controls && object.metadata.is_some() && object.state.find_running_rollout().is_none() {
+            self.check_channel_if_due(&api, &object)?;
+        }
+        wait::sleep(BUSY_INTERVAL);
+        let changes = self.changes.recv_timeout(pause).into_iter().chain(self.changes.try_iter());
+        self.memory.object = (changes.take(watches::MAX_QUEUED_CHANGES).count() == 0).then_some(object);
+        Ok(())
+    }
+
+    fn resync_if_due(&mut self, api: &ApiClient) -> Result<(), HostError> {
+        if clock::monotonic() < self.memory.next_resync {
+            return Ok(());
+        }
+        if self.this_node.is_control_plane() {
+            self.api.ensure_namespace()?;
+            object::build_reader_role().iter().try_for_each(|object| api.apply(object).map(drop))?;
+        }
+        let marker = self.root.path(paths::RESTORE_MARKER);
+        if files::exists(&marker) {
+            let Ok(()) = store::update_object(api, |object, _| {
+                object.forget_restored_rollout(clock::unix_seconds());
+                Ok::<_, Infallible>(())
+            })?;
+            files::remove_file(&marker).context(paths::RESTORE_MARKER)?;
+        }
+        (self.memory.object, self.memory.published) = (None, None);
+        self.memory.next_resync = clock::monotonic() + RESYNC_INTERVAL;
+        Ok(())
+    }
+
+    /// Reports this node's state, and begins the step of its lease. Returns whether the machine is busy.
+    fn follow_lease(&mut self, api: &ApiClient, state: &UpgradeState) -> Result<bool, HostError> {
+        let (root, status) = (&self.root, read_release_status(&self.root)?);
+        let spare_bytes = surroundings::measure_disk_space(root)?.spare();
+        let mut report =
+            NodeReport::new(&status, self.this_node.is_control_plane(), spare_bytes, list_stored_files(root))
+                .map_err(HostError::unexpected)?;
+        let Some((rollout, lease)) = state.rollout.as_ref().zip(state.leases.get(&self.this_node.node.name)) else {
+            return self.publish_report(api, report).map(|()| !status.is_settled());
+        };
+        let (hindrance, since) = match self.memory.hindrance.clone() {
+            Some((number, progress, since)) if number == lease.number => (progress, since),
+            _ => (StepProgress::Working("preparing".to_owned()), clock::monotonic()),
+        };
+        let progress = judge_step(rollout, lease, &status);
+        let is_working = matches!(progress.as_ref().unwrap_or(&hindrance), StepProgress::Working(_));
+        let begins = progress.is_none() && is_working;
+        report.lease = Some((lease.number, progress.unwrap_or(hindrance)));
+        self.publish_report(api, report)?;
+        // The lease is read again after the report, so that it is not put off while this node acts on it.
+        if begins && store::read_object(api)?.state.leases.get(&self.this_node.node.name) == Some(lease) {
+            self.begin_step(rollout, lease, since);
+        }
+        Ok(is_working)
+    }
+
+    fn begin_step(&mut self, rollout: &Rollout, lease: &UpgradeLease, since: Duration) {
+        let Err(hindrance) = steps::begin_step(&self.root, rollout, lease) else { return };
+        let (now, describe) = (clock::monotonic(), |error: HostError| limit_text(&error.to_string()));
+        self.memory.hindrance = Some(match hindrance {
+            StepHindrance::Refused(progress) => (lease.number, progress, now),
+            StepHindrance::Waiting(error) => {
+                (lease.number, StepProgress::Working(describe(error.context("waiting"))), now)
+            }
+            StepHindrance::Error(error) if now < since + RETRY_LIMIT => {
+                (lease.number, StepProgress::Working(describe(error)), since)
+            }
+            StepHindrance::Error(error) => (lease.number, StepProgress::Failed(describe(error)), now),
+        });
+        wait::sleep(BUSY_INTERVAL * 8);
+    }
+
+    fn publish_report(&mut self, api: &ApiClient, report: NodeReport) -> Result<(), HostError> {
+        if self.memory.published.take().as_ref() != Some(&report) {
+            store::publish_report(api, &self.this_node.node.name, &report)?;
+        }
+        self.memory.published = Some(report);
+        Ok(())
+    }
+
+    /// Only the first control plane that is Ready asks, so that a release enters the cluster once.
+    fn check_channel_if_due(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<(), HostError> {
+        let (config, next_check) = &self.memory.channel_check;
+        if object.parse_config().is_err() || (*config == object.data && clock::monotonic() < *next_check) {
+            return Ok(());
+        }
+        let first = store::list_nodes(api, CONTROL_PLANE_LABEL)?.into_iter().find(|node| node.is_ready);
+        let Some(first) = first else { return Ok(()) };
+        if first.name == self.this_node.node.name {
+            rollout::check_for_upgrades(&self.root, &self.this_node, api, object)?;
+        }
+        self.memory.channel_check = (object.data.clone(), clock::monotonic() + CHANNEL_INTERVAL);
+        Ok(())
+    }
+}

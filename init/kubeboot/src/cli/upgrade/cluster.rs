@@ -1,0 +1,223 @@
+//! `kubeboot upgrade --cluster`, and the subcommands that follow and steer a cluster's upgrade.
+
+use std::time::Duration;
+
+use model::cluster_upgrade::NodeFailure;
+use model::cluster_upgrade::commands::UpgradeCommand;
+use model::cluster_upgrade::config::CONFIG_KEYS;
+use model::cluster_upgrade::view::ClusterUpgradeView;
+use model::console_text::LastMessage;
+use model::exit::Exit;
+use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::{AdminRequest, RequestError};
+use protocol::enrolment::api_server_releases::MAX_CONTROL_PLANES;
+use serde_json::json;
+
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::output::{build_error, print_json, print_result};
+use crate::cli::target::{RequestScope, Target};
+use crate::cli::upgrade::{Args, UpgradeAnswer, print_progress, send_release};
+use crate::host::{clock, wait};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
+/// `--wait` gives up after this time without a new event.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum ClusterCommand {
+    /// Show the cluster's upgrade node by node, with its history and its settings
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 upgrade status --wait")]
+    Status(WaitArgs),
+    /// Let no further node begin. Those that have begun go on
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 upgrade pause")]
+    Pause,
+    /// Go on after a pause, or try the node again at which the upgrade has stopped
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 upgrade resume")]
+    Resume(WaitArgs),
+    /// Finish a minor upgrade: raise the cluster's version, and then upgrade the kubelets
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 upgrade finish --yes --wait")]
+    Finish {
+        /// Confirm that only a snapshot leads back afterwards
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Take the upgrade lease from a node, or set its failure aside, and go on without that node
+    #[command(
+        after_help = "Example:\n  kubeboot --node 10.0.0.10 upgrade override worker-7 --reason 'its disk is dead'\n\n\
+        To include the node again, repeat the upgrade command."
+    )]
+    Override {
+        /// The node's name
+        name: String,
+        /// Why; the cluster keeps this on record
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
+    /// Set the channel, the release for unattended upgrades, maintenance windows, and limits
+    #[command(after_help = describe_keys())]
+    Configure {
+        /// An empty value removes its key
+        #[arg(value_name = "KEY=VALUE", required = true, value_parser = parse_assignment)]
+        settings: Vec<(String, String)>,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct WaitArgs {
+    /// Follow the upgrade until it ends or stops
+    #[arg(long)]
+    wait: bool,
+}
+
+fn describe_keys() -> String {
+    let keys: String = CONFIG_KEYS.iter().map(|(key, values)| format!("\n  {key:<16} {values}")).collect();
+    format!("Example:\n  kubeboot --node 10.0.0.10 upgrade configure max-unavailable=5 finish-after=2d\n\nKeys:{keys}")
+}
+
+fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("expected KEY=VALUE")
+}
+
+pub(super) fn run_subcommand(
+    command: &ClusterCommand,
+    target: &Target,
+    output: OutputFormat,
+) -> Result<Exit, CommandError> {
+    let (command, wait) = match command {
+        ClusterCommand::Status(args) => (None, args.wait),
+        ClusterCommand::Pause => (Some(UpgradeCommand::Pause), false),
+        ClusterCommand::Resume(args) => (Some(UpgradeCommand::Resume), args.wait),
+        ClusterCommand::Finish { yes: false, .. } => {
+            let reason =
+                "after the finish, only a snapshot leads back, and restoring it loses all that was written since";
+            return Err(build_error(
+                Exit::BadInput,
+                "The upgrade was not finished",
+                reason,
+                "to accept that, add --yes.",
+            ));
+        }
+        ClusterCommand::Finish { wait, .. } => (Some(UpgradeCommand::Finish), wait.wait),
+        ClusterCommand::Override { name, reason } => {
+            (Some(UpgradeCommand::Override { node: name.clone(), reason: reason.clone() }), false)
+        }
+        ClusterCommand::Configure { settings } => {
+            (Some(UpgradeCommand::Configure(settings.iter().cloned().collect())), false)
+        }
+    };
+    steer_upgrade(target, command, wait, output)
+}
+
+/// Sends the command, if there is one, and shows the cluster's upgrade.
+pub(in crate::cli) fn steer_upgrade(
+    target: &Target,
+    command: Option<UpgradeCommand>,
+    wait: bool,
+    output: OutputFormat,
+) -> Result<Exit, CommandError> {
+    let (mut control_planes, mut view) = ControlPlanes::find(target)?;
+    let mut records = view.render_records();
+    if let Some(command) = command {
+        view = control_planes.choose_reachable()?.call(MaintenanceRequest::SteerUpgrade { command })?;
+        records = view.history.last().map(|event| format!("{event}\n")).unwrap_or_default();
+    }
+    print_progress(output, &records);
+    match wait {
+        true => control_planes.follow_rollout(view.history.last().map_or(0, |event| event.number + 1), output),
+        false => print_result(output, &view, &view.render()).map(|()| Exit::Success),
+    }
+}
+
+pub(super) fn upgrade_cluster(args: &Args, target: &Target) -> Result<Exit, CommandError> {
+    let (mut control_planes, mut answer) = (ControlPlanes::find(target)?.0, UpgradeAnswer::default());
+    match (send_release(args, control_planes.choose_reachable()?, &mut answer), answer.requested) {
+        (Err(error), _) if args.output == OutputFormat::Json && answer.cluster_plan.is_some() => {
+            print_json(&json!({"plan": answer.cluster_plan, "error": error.to_json("upgrade")})).map(|()| error.exit)
+        }
+        (Err(error), _) => Err(error),
+        (Ok(_), Some(number)) if args.wait => control_planes.follow_rollout(number, args.output),
+        (Ok(exit), requested) => {
+            let text = requested.map_or("", |_| "The upgrade begins. To follow it: kubeboot upgrade status --wait");
+            print_result(args.output, &json!({"plan": answer.cluster_plan}), text).map(|()| exit)
+        }
+    }
+}
+
+/// The control planes, the one to ask first in front. Each of them is away for a while during an upgrade.
+struct ControlPlanes(Vec<Target>);
+
+impl ControlPlanes {
+    /// Asks any node.
+    fn find(target: &Target) -> Result<(Self, ClusterUpgradeView), CommandError> {
+        let connection = target.connect(RequestScope::Machine)?;
+        let cluster = connection.cluster().cloned();
+        let view: ClusterUpgradeView =
+            connection.call(&AdminRequest::Maintenance(MaintenanceRequest::UpgradeStatus {}))?;
+        let nodes = view.nodes.iter().filter(|node| node.is_control_plane).take(MAX_CONTROL_PLANES);
+        let mut targets: Vec<_> =
+            nodes.filter_map(|node| Some(target.redirect_to(node.address?, cluster.as_ref()?))).collect();
+        targets.insert(if view.is_from_control_plane { 0 } else { targets.len() }, target.clone());
+        Ok((ControlPlanes(targets), view))
+    }
+
+    fn choose_reachable(&mut self) -> Result<&Target, CommandError> {
+        self.fetch_view().map(|_| &self.0[0])
+    }
+
+    fn fetch_view(&mut self) -> Result<ClusterUpgradeView, CommandError> {
+        let ask = |target: &Target| target.call(MaintenanceRequest::UpgradeStatus {});
+        ask(&self.0[0]).or_else(|error| {
+            let (index, view) =
+                (1..self.0.len()).find_map(|index| Some((index, ask(&self.0[index]).ok()?))).ok_or(error)?;
+            self.0.rotate_left(index);
+            Ok(view)
+        })
+    }
+
+    /// Prints the events from the number `next` on, and what the holders of the lease do.
+    fn follow_rollout(&mut self, mut next: u64, output: OutputFormat) -> Result<Exit, CommandError> {
+        let (mut last_activity, mut last_event) = (LastMessage::default(), clock::monotonic());
+        while clock::monotonic() < last_event + STALL_TIMEOUT {
+            let (view, first) = (self.fetch_view(), next);
+            for event in view.iter().flat_map(|view| &view.history).filter(|event| event.number >= first) {
+                print_progress(output, &event.to_string());
+                (next, last_event) = (event.number.saturating_add(1), clock::monotonic());
+            }
+            let activity = match view {
+                Ok(view) if !view.is_running => return conclude_rollout(&view, output),
+                Ok(view) => describe_activity(&view),
+                Err(_) => "  no control plane answers".to_owned(),
+            };
+            if last_activity.update(&activity) {
+                print_progress(output, &activity);
+            }
+            wait::sleep(POLL_INTERVAL);
+        }
+        let (reason, fix) = ("nothing has happened for two hours", "see what it waits for: kubeboot upgrade status");
+        let error = RequestError::new(Exit::Timeout, "The cluster's upgrade has not ended", reason, fix);
+        Err(error.with_state("It continues by itself.").into())
+    }
+}
+
+fn describe_activity(view: &ClusterUpgradeView) -> String {
+    let holders =
+        view.nodes.iter().filter(|node| node.holds_lease).map(|node| format!("  {}: {}\n", node.name, node.progress));
+    holders.chain(view.waits_for.iter().map(|reason| format!("  no further node begins, because {reason}\n"))).collect()
+}
+
+fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<Exit, CommandError> {
+    let Some(NodeFailure { node, reason }) = &view.failure else {
+        return print_result(output, view, &view.render()).map(|()| Exit::Success);
+    };
+    print_progress(output, &view.render());
+    let fix = format!(
+        "remove the cause and run kubeboot upgrade resume, upgrade to another release, go back with kubeboot rollback \
+         --cluster, or go on without the node: kubeboot upgrade override {node} --reason TEXT"
+    );
+    let error =
+        RequestError::new(Exit::Failure, "The cluster's upgrade has stopped", format!("{node}: {reason}"), &fix);
+    Err(error.with_state("No other node begins. Those that are done keep the new version.").into())
+}

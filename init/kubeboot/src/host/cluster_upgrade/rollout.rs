@@ -1,0 +1,154 @@
+//! Plans and starts the upgrade of a cluster, for an admin or unattended. This is where a release enters the cluster.
+
+use std::convert::Infallible;
+
+use crate::host::clock;
+use crate::host::cluster_upgrade::store;
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::api::ApiClient;
+use crate::host::machine::releases;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::channel::ReleaseChannel;
+use crate::host::upgrade::local_blocks::LocalBlocks;
+use crate::host::upgrade::requests::OpenSource;
+use crate::host::upgrade::{requests, staging};
+use model::certificates::UnixSeconds;
+use model::cluster_upgrade::config::UpgradeConfig;
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::plan::{ClusterPlan, build_rollout, plan_rollout};
+use model::cluster_upgrade::{UpgradeState, limit_text};
+use model::node_removal::select_pods_to_evict;
+use model::release::VerifiedRelease;
+use model::upgrade::rules::Refusal;
+use model::upgrade::{UpgradeOptions, rules};
+use serde_json::json;
+
+/// The plan names the pods of this many nodes, and this many objects of each removed resource.
+const MAX_NAMED: usize = 20;
+
+/// A genuine file that somebody wants on all nodes.
+pub struct RolloutRequest {
+    api: ApiClient,
+    release: VerifiedRelease,
+    options: UpgradeOptions,
+}
+
+impl RolloutRequest {
+    /// Changes nothing.
+    pub fn prepare(
+        root: &SystemRoot,
+        this_node: &ThisNode,
+        release: &VerifiedRelease,
+        options: UpgradeOptions,
+        admin_time: UnixSeconds,
+    ) -> Result<(Self, ClusterPlan), HostError> {
+        let api = this_node.api_client(root)?;
+        let (object, nodes) = (store::read_object(&api)?, store::list_nodes(&api, "")?);
+        let mut dropped = Vec::new();
+        for version in &release.manifest.removed_apis {
+            dropped.extend(list_objects(&api, version)?);
+        }
+        let mut plan = plan_rollout(&build_rollout(release, options, &object.state, &nodes), &object, &nodes, &dropped);
+        plan.refusals.extend(rules::check_file(release, &requests::gather_facts(root, this_node, admin_time)?));
+        for step in plan.steps.iter_mut().filter(|step| step.drains).take(MAX_NAMED) {
+            let pods =
+                select_pods_to_evict(&api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", step.node))?);
+            step.moving_pods = Some(pods.iter().map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect());
+        }
+        Ok((RolloutRequest { api, release: release.clone(), options }, plan))
+    }
+
+    /// Starts the rollout once the file is on this machine, and returns its number. The rules are applied again,
+    /// because another upgrade may have begun during the transfer. Needs [`staging::lock_maintenance`].
+    pub fn start(&self, root: &SystemRoot, admin: Option<&str>) -> Result<Result<u64, Vec<Refusal>>, HostError> {
+        let started = store::update_object(&self.api, |object, nodes| {
+            let rollout = build_rollout(&self.release, self.options, &object.state, nodes);
+            let refusals = plan_rollout(&rollout, object, nodes, &[]).refusals;
+            if !refusals.is_empty() {
+                return Err(refusals);
+            }
+            object.start_rollout(rollout, admin, clock::unix_seconds());
+            Ok(object.state.last_event_number())
+        })?;
+        if started.is_ok() {
+            staging::remove_unused_files(root, Some(self.release.digest))?;
+        }
+        Ok(started)
+    }
+}
+
+/// Names the objects of an API, which is given as `GROUP/VERSION`.
+fn list_objects(api: &ApiClient, version: &str) -> Result<Vec<String>, HostError> {
+    let (discovery, mut names) = (api.get_optional(&format!("/apis/{version}"))?.unwrap_or_default(), Vec::new());
+    let resources = discovery["resources"].as_array().into_iter().flatten();
+    let listable = resources.filter(|it| it["verbs"].as_array().is_some_and(|verbs| verbs.contains(&json!("list"))));
+    for resource in listable.filter_map(|resource| resource["name"].as_str()) {
+        let list = api.get(&format!("/apis/{version}/{resource}?limit={MAX_NAMED}"))?;
+        for item in list["items"].as_array().into_iter().flatten() {
+            let name: Vec<_> = ["namespace", "name"].iter().filter_map(|key| item["metadata"][key].as_str()).collect();
+            names.push(format!("{version} {resource} {}", name.join("/")));
+        }
+    }
+    Ok(names)
+}
+
+/// Records what the channel offers, and starts the rollout of the configured release if that is another one.
+pub fn check_for_upgrades(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &ApiClient,
+    object: &UpgradeObject,
+) -> Result<(), HostError> {
+    let config = object.parse_config().map_err(HostError::unexpected)?;
+    let running = this_node.release.effective_version().map_err(HostError::unexpected)?;
+    let channel = config.channel.as_ref().map(|url| ReleaseChannel::fetch(root, &this_node.settings, url)).transpose();
+    let available: Vec<_> = channel.iter().flatten().flat_map(|channel| channel.list_newest(running)).collect();
+    let started = start_configured_release(root, this_node, &config, &object.state);
+    let result =
+        started.context("The setting release is not followed").and(channel.context("No newer version is known"));
+    let problem = result.err().map(|error| limit_text(&error.to_string()));
+    let Ok(()) = store::update_object(api, |object, _| {
+        (object.state.available, object.state.channel_problem) = (available.clone(), problem.clone());
+        Ok::<_, Infallible>(())
+    })?;
+    Ok(())
+}
+
+fn start_configured_release(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    config: &UpgradeConfig,
+    state: &UpgradeState,
+) -> Result<(), HostError> {
+    let Some(source) = config.release.as_ref().filter(|_| !config.is_paused) else { return Ok(()) };
+    let (keys, mut source) = (releases::load_release_keys(root)?, OpenSource::open(root, this_node, source)?);
+    let mut incoming = source.verify(&keys).map_err(HostError::unexpected)?;
+    let digest = incoming.release.digest;
+    if state.rollout.as_ref().is_some_and(|rollout| rollout.digest == digest) && !state.verdicts.contains_key(&digest) {
+        return Ok(());
+    }
+    let (request, plan) = RolloutRequest::prepare(root, this_node, &incoming.release, config.options, 0)?;
+    if !plan.refusals.is_empty() {
+        return Err(join_refusals(&plan.refusals));
+    }
+    // An empty rollout would end the latest one's catching up and its rollback.
+    if plan.steps.is_empty() {
+        return Ok(());
+    }
+    if let Some(stopped) = state.rollout.as_ref().filter(|rollout| rollout.failure.is_some()) {
+        return Err(HostError::unexpected(format!(
+            "the upgrade to {} has stopped, and waits for an admin",
+            stopped.version()
+        )));
+    }
+    let _lock = staging::lock_maintenance(root)?;
+    incoming
+        .copy_to_disk(root, &LocalBlocks::collect(root, &keys), &mut |_, _| Ok(()))
+        .map_err(HostError::unexpected)?;
+    request.start(root, None)?.map(drop).map_err(|refusals| join_refusals(&refusals))
+}
+
+pub(super) fn join_refusals(refusals: &[Refusal]) -> HostError {
+    HostError::Several(refusals.iter().map(|refusal| HostError::unexpected(refusal.to_string())).collect())
+}

@@ -1,0 +1,156 @@
+//! Begins the step that this node's upgrade lease names.
+
+use std::fs::File;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::host::cluster_upgrade::distribution::PeerDownload;
+use crate::host::cluster_upgrade::rollout::join_refusals;
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::etcd::snapshots;
+use crate::host::kubernetes::node_removal::RemovalStepError;
+use crate::host::kubernetes::{etcd, maintenance};
+use crate::host::machine::releases;
+use crate::host::machine::releases::locate_release_file;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::local_blocks::LocalBlocks;
+use crate::host::upgrade::release_store::ReleaseStore;
+use crate::host::upgrade::requests::{OpenSource, Rollback};
+use crate::host::upgrade::staging::RangeReader;
+use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
+use crate::host::upgrade::{requests, slot_table, staging};
+use model::cluster_upgrade::holder::{choose_options, find_slot_to_leave};
+use model::cluster_upgrade::order::NodeStep;
+use model::cluster_upgrade::report::StepProgress;
+use model::cluster_upgrade::{Rollout, UpgradeLease, limit_text};
+use model::etcd::snapshots::SnapshotKind;
+use model::ports;
+use model::slots::ReleaseLocation;
+use model::upgrade::UpgradeOptions;
+use model::upgrade::minor::MinorStep;
+use model::upgrade::plan::plan_upgrade;
+use tracing::warn;
+
+const REQUESTER: &str = "the cluster";
+
+/// Why a step has not begun.
+#[derive(Debug)]
+pub enum StepHindrance {
+    /// The node waits for other machines, for as long as it holds the lease.
+    Waiting(HostError),
+    /// Another attempt may succeed.
+    Error(HostError),
+    /// Another attempt would end the same way.
+    Refused(StepProgress),
+}
+
+impl From<HostError> for StepHindrance {
+    fn from(error: HostError) -> Self {
+        StepHindrance::Error(error)
+    }
+}
+
+fn refuse_step(reason: impl ToString) -> StepHindrance {
+    StepHindrance::Refused(StepProgress::Failed(limit_text(&reason.to_string())))
+}
+
+pub fn begin_step(root: &SystemRoot, rollout: &Rollout, lease: &UpgradeLease) -> Result<(), StepHindrance> {
+    let this_node = ThisNode::load(root)?;
+    let lock = staging::lock_maintenance(root).map_err(StepHindrance::Waiting)?;
+    let result = match lease.step {
+        NodeStep::Install => install_file(root, &this_node, rollout, lease),
+        NodeStep::Finish => request_minor_step(root, &this_node, rollout, lease, MinorStep::Finished),
+        NodeStep::UpgradeKubelet => request_minor_step(root, &this_node, rollout, lease, MinorStep::Complete),
+        NodeStep::RollBack => roll_back(root, &this_node, rollout),
+    };
+    drop(lock);
+    wake_supervisor(root);
+    result
+}
+
+/// Tries one source after the other. Each gets the checks of a file from a stranger.
+fn install_file(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    rollout: &Rollout,
+    lease: &UpgradeLease,
+) -> Result<(), StepHindrance> {
+    let facts = requests::gather_facts(root, this_node, 0)?;
+    let options = choose_options(rollout, lease, &facts.slots);
+    if let Some(verdict) = facts.slots.verdicts.get(&rollout.digest).filter(|_| !options.force) {
+        return Err(StepHindrance::Refused(StepProgress::Condemned(verdict.reason.clone())));
+    }
+    let keys = releases::load_release_keys(root)?;
+    let (local, mut errors) = (LocalBlocks::collect(root, &keys), Vec::new());
+    let install_from = |address: IpAddr| {
+        let reader: Box<dyn RangeReader> = match address == this_node.node.address {
+            true => Box::new(File::open(locate_release_file(root, rollout.digest)).map_err(HostError::from)?),
+            false => Box::new(PeerDownload::connect(root, (address, ports::DISTRIBUTION).into(), rollout.digest)?),
+        };
+        let mut source = OpenSource { reader, digest: Some(rollout.digest) };
+        let mut incoming = source.verify(&keys).map_err(HostError::unexpected)?;
+        let plan = plan_upgrade(&incoming.release, options, &facts);
+        if !plan.refusals.is_empty() {
+            return Err(refuse_step(join_refusals(&plan.refusals)));
+        }
+        let fetched = incoming.copy_to_disk(root, &local, &mut |_, _| Ok(())).map_err(HostError::unexpected)?;
+        requests::request_upgrade(root, &incoming.release, &plan, REQUESTER, fetched).map(drop).map_err(refuse_step)
+    };
+    for address in &lease.sources {
+        match install_from(*address) {
+            Err(StepHindrance::Error(error)) => {
+                warn!("{} is not taken from {address}: {error}", rollout.version());
+                errors.push(error.context(address));
+            }
+            result => return result,
+        }
+    }
+    Err(HostError::Several(errors).context("no node has passed the file on").into())
+}
+
+fn request_minor_step(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    rollout: &Rollout,
+    lease: &UpgradeLease,
+    step: MinorStep,
+) -> Result<(), StepHindrance> {
+    let ReleaseLocation::Slot(slot) = this_node.release.location else {
+        return Err(refuse_step("the machine has left the release"));
+    };
+    if this_node.release.emulated_version.is_some() && rollout.snapshot_node.as_ref() == Some(&this_node.node.name) {
+        snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Finish)
+            .context("no snapshot of etcd was taken")?;
+    }
+    slot_table::update_slots(root, |slots| {
+        let options = UpgradeOptions { lease: Some(lease.number), ..rollout.options };
+        slots.slots.entry(slot).and_modify(|content| content.options = options);
+        slots.find_minor_upgrade(slot).map(|minor| minor.requested = Some(step))
+    })?;
+    Ok(())
+}
+
+fn roll_back(root: &SystemRoot, this_node: &ThisNode, rollout: &Rollout) -> Result<(), StepHindrance> {
+    let status = read_release_status(root)?;
+    let Some(slot) = find_slot_to_leave(rollout, &status) else { return Ok(()) };
+    let rollback = Rollback::plan(&ReleaseStore::open(root)?, &status.table, slot)
+        .ok_or_else(|| refuse_step("no other committed release may run on this machine"))?;
+    let check_others = || match this_node.is_control_plane() && status.runs(rollout.version(), rollout.digest) {
+        true => etcd::check_other_control_planes(root, this_node).map_err(StepHindrance::Waiting),
+        false => Ok(()),
+    };
+    check_others()?;
+    let stops_pods = rollback.reboot || status.table.slots[&slot].options.changes_kubelet_minor;
+    if let Some(seconds) = rollout.options.drain_timeout.filter(|_| stops_pods && status.is_settled())
+        && maintenance::has_other_nodes(root, this_node)?
+    {
+        let drained =
+            maintenance::drain_this_node(root, this_node, Duration::from_secs(seconds.into()), &mut || Ok(()));
+        if let Err(RemovalStepError::Failed(error)) = drained {
+            return Err(refuse_step(error));
+        }
+        check_others()?;
+    }
+    Ok(rollback.request(root, this_node, REQUESTER)?)
+}

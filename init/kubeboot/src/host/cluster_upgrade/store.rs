@@ -1,0 +1,69 @@
+//! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
+
+use crate::host::enrolment::store::CONFIG_MAPS_PATH;
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::api::ApiClient;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use model::cluster_upgrade::object;
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};
+use model::upgrade::UpgradeOptions;
+use serde_json::json;
+
+const MAX_UPDATE_ATTEMPTS: usize = 8;
+/// Pages of this many Nodes stay below the limit of a response, even if each has all the annotations that it may.
+const PAGE_LENGTH: usize = 100;
+const MAX_PAGES: usize = 200;
+
+pub fn read_object(api: &ApiClient) -> Result<UpgradeObject, HostError> {
+    UpgradeObject::from_config_map(&api.get_optional(object::PATH)?.unwrap_or_default()).map_err(HostError::unexpected)
+}
+
+/// Changes the object by compare-and-swap. If `change` refuses, nothing is written.
+pub fn update_object<T, E>(
+    api: &ApiClient,
+    change: impl Fn(&mut UpgradeObject, &[ClusterNode]) -> Result<T, E>,
+) -> Result<Result<T, E>, HostError> {
+    for _ in 0..MAX_UPDATE_ATTEMPTS {
+        let before = read_object(api)?;
+        let mut after = before.clone();
+        let result = change(&mut after, &list_nodes(api, "")?);
+        let written = match &before.metadata {
+            _ if result.is_err() || after == before => return Ok(result),
+            Some(_) => api.put(object::PATH, &after.to_config_map()),
+            None => api.post(CONFIG_MAPS_PATH, &after.to_config_map()),
+        };
+        match written {
+            Err(error) if error.status() == Some(409) => {}
+            written => return Ok(written.map(|_| result)?),
+        }
+    }
+    Err(HostError::unexpected("others keep changing the cluster's upgrade object"))
+}
+
+/// Lists the nodes that have this label, or all.
+pub fn list_nodes(api: &ApiClient, label: &str) -> Result<Vec<ClusterNode>, HostError> {
+    let (mut nodes, mut token) = (Vec::new(), String::new());
+    for _ in 0..MAX_PAGES {
+        let page = api.get(&format!("/api/v1/nodes?labelSelector={label}&limit={PAGE_LENGTH}&continue={token}"))?;
+        nodes.extend(page["items"].as_array().into_iter().flatten().map(ClusterNode::from_json));
+        token = page["metadata"]["continue"].as_str().unwrap_or_default().to_owned();
+        if token.is_empty() {
+            return Ok(nodes);
+        }
+    }
+    Err(HostError::unexpected(format!("the cluster has more than {} nodes", nodes.len())))
+}
+
+pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Result<(), HostError> {
+    let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(report)?}}});
+    api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch).map(drop).context("can't report this node's release")
+}
+
+/// Returns whether this node has lost the lease by which its upgrade began. An admin's own upgrade needs none.
+pub fn is_lease_lost(root: &SystemRoot, this_node: &ThisNode, options: &UpgradeOptions) -> Result<bool, HostError> {
+    let Some(number) = options.lease else { return Ok(false) };
+    let object = this_node.api_client(root)?.get_optional(object::PATH).context("can't read the upgrade lease")?;
+    Ok(object.and_then(|object| object::read_lease_number(&object, &this_node.node.name)) != Some(number))
+}

@@ -1,0 +1,66 @@
+//! Finds the blocks of a new release in the files that this machine has, so that only missing blocks are fetched. All
+//! releases hash with the same salt and align their programs to blocks, so their hash trees are the index. No
+//! delta format is needed.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use model::paths;
+use model::release::verity::{BLOCK_SIZE, BlockVerifier};
+use model::release::{ReleaseKeys, ReleaseReadError};
+
+use crate::host::machine::releases::{list_stored_files, locate_release_file};
+use crate::host::root::SystemRoot;
+
+#[derive(Default)]
+pub struct LocalBlocks {
+    files: Vec<File>,
+    /// Each block's fingerprint, file and offset, sorted.
+    index: Vec<([u8; 8], usize, u64)>,
+}
+
+impl LocalBlocks {
+    pub fn collect(root: &SystemRoot, keys: &ReleaseKeys) -> Self {
+        let stored = list_stored_files(root).into_iter().map(|digest| locate_release_file(root, digest));
+        let mut blocks = LocalBlocks::default();
+        for path in stored.chain([root.path(paths::FACTORY_RELEASE)]) {
+            // A file that can't be read only makes the transfer longer.
+            let _ = blocks.add_file(&path, keys);
+        }
+        blocks.index.sort_unstable();
+        blocks
+    }
+
+    fn add_file(&mut self, path: &Path, keys: &ReleaseKeys) -> Result<(), ReleaseReadError> {
+        let mut file = File::open(path)?;
+        let release = model::release::read_release(&mut file, keys)?;
+        let verity = &release.manifest.verity;
+        let mut tree = vec![0; (release.length - verity.hash_offset) as usize];
+        file.read_exact_at(&mut tree, verity.hash_offset)?;
+        let (verifier, number) = (BlockVerifier::new(verity, &tree)?, self.files.len());
+        let offsets = (0..verity.hash_offset).step_by(BLOCK_SIZE);
+        self.index.extend(offsets.filter_map(|offset| Some((verifier.fingerprint_block(offset)?, number, offset))));
+        self.files.push(file);
+        Ok(())
+    }
+
+    /// Fills a chunk with verified local blocks. Returns the range from the first missing block to the last, so that
+    /// a chunk costs at most one request.
+    pub(super) fn fill_chunk(&self, verifier: &BlockVerifier, offset: u64, chunk: &mut [u8]) -> Option<Range<usize>> {
+        let blocks = (0..).step_by(BLOCK_SIZE).zip(chunk.chunks_mut(BLOCK_SIZE));
+        let mut missing = blocks.filter_map(|(start, block)| {
+            self.read_block(verifier, offset + start as u64, block).is_none().then_some(start)
+        });
+        let first = missing.next()?;
+        Some(first..missing.last().unwrap_or(first) + BLOCK_SIZE)
+    }
+
+    fn read_block(&self, verifier: &BlockVerifier, offset: u64, block: &mut [u8]) -> Option<()> {
+        let found = self.index.binary_search_by_key(&verifier.fingerprint_block(offset)?, |entry| entry.0).ok()?;
+        let (_, file, local_offset) = self.index[found];
+        self.files[file].read_exact_at(block, local_offset).ok()?;
+        verifier.verify_blocks(offset, block).ok()
+    }
+}

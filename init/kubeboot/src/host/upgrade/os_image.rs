@@ -1,0 +1,129 @@
+//! Writes an OS image with systemd-sysupdate (`units/sysupdate.d`), and handles its boot entry on the ESP.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::host::error::{Context, HostError};
+use crate::host::files::flush::flush_file_system;
+use crate::host::machine::{disk, mounts, releases};
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::release_store::replace_link;
+use crate::host::{files, process};
+use model::paths;
+use model::release::TargetVersion;
+use model::upgrade::os_image::{BOOT_TRIES, BootEntry};
+use nix::mount::{MsFlags, mount};
+use tracing::info;
+
+/// The two paths that `units/sysupdate.d` names.
+const SOURCE_LINK: &str = "/run/kubeboot/os-image";
+const ESP_MOUNT: &str = "/run/kubeboot/esp";
+const SYSUPDATE: &str = "/usr/lib/systemd/systemd-sysupdate";
+const TOOL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// The EFI system partition of the disk that the machine runs from. It is mounted only while this value exists, because
+/// its file system has no journal.
+pub struct Esp {
+    mount_point: PathBuf,
+}
+
+impl Esp {
+    pub fn open(root: &SystemRoot) -> Result<Self, HostError> {
+        let disks = disk::find_disks_of_mount(root, &root.path(paths::STATE))?;
+        let esp = disks.iter().flat_map(|disk| &disk.partitions).find(|partition| partition.label == "esp");
+        let esp = esp.ok_or_else(|| HostError::unexpected("the disk has no partition with the label esp"))?;
+        let device = &format!("/dev/{}", esp.device);
+        let mount_point = root.path(ESP_MOUNT);
+        files::create_directory(&mount_point, 0o700).context(ESP_MOUNT)?;
+        if !mounts::is_mount_point(&mount_point) {
+            // The check repairs what a power cut has left. If it can't, the mount says so.
+            process::capture_output("fsck.vfat", &["-a", device], TOOL_TIMEOUT)?;
+            let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::MS_NOATIME;
+            mount(Some(device.as_str()), &mount_point, Some("vfat"), flags, Some("umask=0077"))
+                .context(format!("can't mount {device}"))?;
+        }
+        Ok(Esp { mount_point })
+    }
+
+    fn locate_entry(&self, name: &str) -> PathBuf {
+        self.mount_point.join("EFI/Linux").join(name)
+    }
+
+    fn list_entries(&self) -> Result<Vec<BootEntry>, HostError> {
+        let paths = files::list_directory(&self.locate_entry("")).context("can't list the boot entries")?;
+        Ok(paths.iter().filter_map(|path| BootEntry::parse(path.file_name()?.to_str()?)).collect())
+    }
+
+    pub fn find_entry(&self, version: TargetVersion) -> Result<BootEntry, HostError> {
+        let entry = self.list_entries()?.into_iter().find(|entry| entry.version == version);
+        entry.ok_or_else(|| HostError::unexpected(format!("the ESP has no boot entry for {version}")))
+    }
+
+    /// Removes boot entries, but never the last one that is known to work.
+    pub fn remove_entries(&self, select: impl Fn(TargetVersion) -> bool) -> Result<(), HostError> {
+        let (selected, kept): (Vec<_>, Vec<_>) = self.list_entries()?.into_iter().partition(|it| select(it.version));
+        if !kept.iter().any(|entry| entry.tries_left.is_none()) {
+            return Err(HostError::unexpected(
+                "the ESP has no good OS image to return to. Fix: install the machine again",
+            ));
+        }
+        selected.iter().try_for_each(|entry| files::remove_file(&self.locate_entry(&entry.file_name)))?;
+        self.flush()
+    }
+
+    /// Compares an entry with the kernel in the signed image at `source`.
+    pub fn verify_entry(&self, entry: &BootEntry, source: &Path) -> Result<(), HostError> {
+        let [written, signed] = [self.locate_entry(&entry.file_name), source.join(entry.name_with_counter(""))];
+        let compared =
+            process::run_program("cmp", &[&written.to_string_lossy(), &signed.to_string_lossy()], TOOL_TIMEOUT);
+        compared.map(drop).context("the kernel on the ESP is not the signed one")
+    }
+
+    /// Gives an entry its tries. From this moment on, the boot loader prefers it.
+    pub fn arm_entry(&self, version: TargetVersion) -> Result<(), HostError> {
+        let entry = self.find_entry(version)?;
+        let armed = entry.name_with_counter(&format!("+{BOOT_TRIES}-0"));
+        std::fs::rename(self.locate_entry(&entry.file_name), self.locate_entry(&armed)).context(armed)?;
+        self.flush()
+    }
+
+    /// Ends the counting for the image that runs.
+    pub fn bless_entry(&self, version: TargetVersion) -> Result<(), HostError> {
+        if self.find_entry(version)?.tries_left.is_some() {
+            process::run_program("/usr/lib/systemd/systemd-bless-boot", &["--path", ESP_MOUNT, "good"], TOOL_TIMEOUT)?;
+        }
+        self.flush()
+    }
+
+    fn flush(&self) -> Result<(), HostError> {
+        flush_file_system(&File::open(&self.mount_point)?).context("can't flush the ESP")
+    }
+}
+
+impl Drop for Esp {
+    fn drop(&mut self) {
+        // The next user takes a mount that is left.
+        let _ = mounts::unmount(&self.mount_point, false);
+    }
+}
+
+/// Writes the image at `source` in place of the one that does not run. Its entry has no tries yet. systemd-sysupdate
+/// verifies nothing, so `source` must be mounted through dm-verity.
+pub fn write_os_image(root: &SystemRoot, source: &Path, version: TargetVersion) -> Result<(), HostError> {
+    let (esp, running) = (Esp::open(root)?, releases::read_running_os_image(root)?.version());
+    replace_link(&root.path(SOURCE_LINK), source)?;
+    esp.remove_entries(|version| version != running)?;
+    // Without the first command, the remains of a failed image with the same version would count as installed.
+    for arguments in [&["--instances-max=1", "vacuum"][..], &["update"]] {
+        let output = process::capture_output(SYSUPDATE, arguments, TOOL_TIMEOUT)?;
+        if !output.status.success() {
+            info!("{}", output.stderr);
+            return Err(HostError::unexpected(output.stderr.lines().last().unwrap_or("it failed"))).context(SYSUPDATE);
+        }
+    }
+    // After another mount, the comparison reads the disk and not the page cache.
+    drop(esp);
+    let esp = Esp::open(root)?;
+    esp.verify_entry(&esp.find_entry(version)?, source)
+}

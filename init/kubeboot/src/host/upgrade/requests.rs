@@ -1,0 +1,214 @@
+//! Requests this machine's upgrade or rollback, for an admin or for the cluster. A request only changes the slot table;
+//! the supervisor (`crate::upgrade`) does the rest, because a swap replaces the process that asks.
+
+use std::fs::File;
+
+use crate::host::cluster_upgrade::store;
+use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::etcd::snapshots;
+use crate::host::machine::releases;
+use crate::host::machine::releases::locate_release_file;
+use crate::host::node::ThisNode;
+use crate::host::root::SystemRoot;
+use crate::host::upgrade::channel::ReleaseChannel;
+use crate::host::upgrade::download::{RANGE_TIMEOUT, ReleaseDownload};
+use crate::host::upgrade::local_blocks::LocalBlocks;
+use crate::host::upgrade::release_store::ReleaseStore;
+use crate::host::upgrade::staging::{IncomingRelease, RangeReader};
+use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
+use crate::host::upgrade::{oci, slot_table, staging, surroundings, volume};
+use crate::host::{clock, node};
+use model::certificates::UnixSeconds;
+use model::etcd::snapshots::{SnapshotKind, parse_snapshot_number};
+use model::paths;
+use model::preflight::format_size;
+use model::release::compatibility::StagingContext;
+use model::release::manifest::Digest;
+use model::release::timestamp::Timestamp;
+use model::release::{ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
+use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, Slots, list_committed_releases};
+use model::upgrade::plan::{UpgradeFacts, UpgradePlan};
+use model::upgrade::source::ReleaseSource;
+use model::upgrade::swap::list_programs;
+
+/// A release file, and the digest that a channel has promised for it.
+pub struct OpenSource<'a> {
+    pub reader: Box<dyn RangeReader + 'a>,
+    pub digest: Option<Digest>,
+}
+
+impl OpenSource<'_> {
+    pub fn open(root: &SystemRoot, this_node: &ThisNode, source: &ReleaseSource) -> Result<Self, HostError> {
+        let settings = &this_node.settings;
+        let (reader, digest): (Box<dyn RangeReader>, _) = match source {
+            ReleaseSource::Upload { .. } => {
+                return Err(HostError::unexpected("only an admin's client can send a file"));
+            }
+            ReleaseSource::Volume(file) => (Box::new(volume::open_volume_file(file)?), None),
+            ReleaseSource::Url(url) if url.starts_with("oci://") => {
+                (Box::new(oci::open_artifact(root, settings, url)?), None)
+            }
+            ReleaseSource::Url(url) => (Box::new(ReleaseDownload::new(root, settings, url, RANGE_TIMEOUT)?), None),
+            ReleaseSource::Version(wanted) => {
+                let config = store::read_object(&this_node.api_client(root)?)?.parse_config();
+                let missing = "no channel says where versions are. To set one: kubeboot upgrade configure channel=URL";
+                let channel =
+                    config.map_err(HostError::unexpected)?.channel.ok_or_else(|| HostError::unexpected(missing))?;
+                let (url, digest) = ReleaseChannel::fetch(root, settings, &channel)?.locate_version(wanted)?;
+                (Box::new(ReleaseDownload::new(root, settings, &url, RANGE_TIMEOUT)?), Some(digest))
+            }
+        };
+        Ok(OpenSource { reader, digest })
+    }
+
+    /// Verifies the signature. Another genuine release than the promised one is refused too.
+    pub fn verify(&mut self, keys: &ReleaseKeys) -> Result<IncomingRelease<'_>, ReleaseReadError> {
+        let incoming = IncomingRelease::open(&mut *self.reader, keys)?;
+        match self.digest.filter(|expected| *expected != incoming.release.digest) {
+            Some(expected) => Err(ReleaseReadError::OtherRelease { expected, found: incoming.release.digest }),
+            None => Ok(incoming),
+        }
+    }
+}
+
+/// Gathers the facts that need no other machine. `admin_time` counts if this machine's clock is behind it.
+pub fn gather_facts(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    admin_time: UnixSeconds,
+) -> Result<UpgradeFacts, HostError> {
+    let (store, status) = (ReleaseStore::open(root)?, read_release_status(root)?);
+    let now = clock::unix_seconds().max(clock::read_image_time(root)).max(admin_time);
+    let file = match status.active.location {
+        ReleaseLocation::Factory => root.path(paths::FACTORY_RELEASE),
+        ReleaseLocation::Slot(_) => locate_release_file(root, status.active.digest),
+    };
+    let running = releases::open_release(&file, &store.keys).map_err(HostError::unexpected).context(file.display())?;
+    Ok(UpgradeFacts {
+        staging: StagingContext {
+            now: Timestamp::from_unix(now).map_err(HostError::unexpected)?,
+            os_level: store.os_level,
+            running: status
+                .active
+                .emulated_version
+                .filter(|_| status.active.is_last_resort())
+                .unwrap_or(running.manifest.version),
+            lowest_allowed: status.table.lowest_allowed,
+        },
+        running,
+        slots: status.table,
+        active: status.active,
+        os_image: status.os_image,
+        programs: list_programs(&this_node.expected_state(String::new())),
+        disk: surroundings::measure_disk_space(root)?,
+        snapshot_length: this_node.is_control_plane().then(|| snapshots::measure_database(root)),
+        etcd_problem: None,
+        cluster_upgrade: None,
+        oldest_api_server: None,
+    })
+}
+
+/// Requests the trial of a file that is on `/var`. Needs [`staging::lock_maintenance`].
+pub fn request_upgrade(
+    root: &SystemRoot,
+    release: &VerifiedRelease,
+    plan: &UpgradePlan,
+    by: &str,
+    fetched: u64,
+) -> Result<Slots, HostError> {
+    let (active, table) = (node::read_active_release(root)?, slot_table::read_slots(root)?);
+    let has_copy = table.slots.values().any(|it| it.digest == active.digest && it.state == SlotState::Committed);
+    if plan.slot == Slot::Os && active.location == ReleaseLocation::Factory && !has_copy {
+        copy_factory_release(root).context("can't keep the factory release for the new OS image")?;
+    }
+    let reason = format!("requested by {by}; fetched {} of {}", format_size(fetched), format_size(release.length));
+    let slots = staging::request_trial(root, plan.slot, release, plan.options, plan.emulated_version, &reason)?;
+    wake_supervisor(root);
+    Ok(slots)
+}
+
+fn copy_factory_release(root: &SystemRoot) -> Result<(), HostError> {
+    let (mut file, keys) = (File::open(root.path(paths::FACTORY_RELEASE))?, releases::load_release_keys(root)?);
+    let mut factory = IncomingRelease::open(&mut file, &keys).map_err(HostError::unexpected)?;
+    factory.copy_to_disk(root, &LocalBlocks::default(), &mut |_, _| Ok(())).map_err(HostError::unexpected)?;
+    let VerifiedRelease { digest, manifest, .. } = factory.release;
+    let adopt = |slots: &mut Slots| {
+        slots.adopt_factory_release(slots.choose_free_slot(ReleaseLocation::Factory), digest, manifest.target_version())
+    };
+    slot_table::update_slots(root, adopt).map(drop)
+}
+
+/// A rollback that has something to return to.
+pub struct Rollback {
+    release: (Slot, Digest),
+    state: SlotState,
+    target: String,
+    pub reboot: bool,
+}
+
+impl Rollback {
+    /// Returns none if no other committed release may run.
+    pub fn plan(store: &ReleaseStore, table: &Slots, slot: Slot) -> Option<Self> {
+        let (content, leaving) = (table.slots.get(&slot)?, ReleaseLocation::Slot(slot));
+        let mut others = list_committed_releases(table).into_iter().filter(|(location, _)| *location != leaving);
+        let other = others.find_map(|(location, _)| store.check_release(table, location).ok())?;
+        let version = other.verified.manifest.target_version();
+        // A later OS image's factory release would be an upgrade without a trial.
+        let is_untried =
+            other.location == ReleaseLocation::Factory && table.has_os_image_upgrade() && version >= content.version;
+        if is_untried && content.state == SlotState::Committed {
+            return None;
+        }
+        Some(Rollback {
+            release: (slot, content.digest),
+            state: content.state,
+            target: if slot == Slot::Os { "the previous OS image".to_owned() } else { version.to_string() },
+            reboot: slot == Slot::Os
+                || store.check_release(table, leaving).is_ok_and(|it| it.verified.manifest.needs_reboot),
+        })
+    }
+
+    /// Leaving a committed release needs [`staging::lock_maintenance`]: a release that is being staged would take the
+    /// slot that the rollback returns to.
+    pub fn request(&self, root: &SystemRoot, this_node: &ThisNode, by: &str) -> Result<(), HostError> {
+        let (event, verb) = match self.state {
+            SlotState::Pending | SlotState::NextBoot => (SlotEvent::Cancel, "cancelled"),
+            _ => (SlotEvent::RollBack, "rolled back"),
+        };
+        let mut reason = format!("{verb} by {by} in favour of {}", self.target);
+        if this_node.is_control_plane() && self.state == SlotState::Committed {
+            reason += &match snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Upgrade) {
+                Ok(name) => format!("; etcd's snapshot is {name}"),
+                Err(error) => format!("; without a snapshot of etcd: {error}"),
+            };
+        }
+        let leave = |slots: &mut Slots| {
+            slots.slots.entry(self.release.0).and_modify(|content| content.options.reboot = self.reboot);
+            slots.apply_event(self.release, event, &reason, clock::unix_seconds())
+        };
+        slot_table::update_slots(root, leave).map(drop)
+    }
+}
+
+/// After a snapshot was restored: if it is from before the finish of a minor upgrade, lowers the lowest allowed
+/// release. Returns the release of that time, if the machine still has it and so boots it next.
+pub fn undo_finish(root: &SystemRoot, snapshot: &str) -> Result<Option<ReleaseVersion>, HostError> {
+    let (store, mut returns_to) = (ReleaseStore::open(root)?, None);
+    slot_table::update_slots(root, |slots| {
+        let Some(previous) = parse_snapshot_number(snapshot).and_then(|number| slots.undo_finish(number)) else {
+            return Ok(());
+        };
+        let usable =
+            list_committed_releases(slots).into_iter().filter_map(|(it, _)| store.check_release(slots, it).ok());
+        returns_to = usable.map(|it| it.verified.manifest.version).find(|version| version.minor == previous.minor);
+        if returns_to.is_some() {
+            slots.leave_minor_version(
+                previous,
+                &format!("the snapshot {snapshot} was restored"),
+                clock::unix_seconds(),
+            );
+        }
+        Ok(())
+    })?;
+    Ok(returns_to)
+}

@@ -1,0 +1,58 @@
+//! The trial of an OS image, where it differs from that of a release: the boot loader chooses what runs.
+
+use std::time::Duration;
+
+use model::slots::{Slot, SlotContent, SlotEvent, Slots};
+use model::upgrade::os_image::{BOOT_TRIES, OsImageTask};
+
+use crate::host::error::{Context, HostError};
+use crate::host::upgrade::os_image::Esp;
+use crate::host::{node, systemd};
+use crate::upgrade::Supervisor;
+
+impl Supervisor {
+    pub(super) fn run_os_image_task(&mut self, slots: &Slots, task: OsImageTask) -> Result<(), HostError> {
+        let content = &slots.slots[&Slot::Os];
+        let (event, reason) = match task {
+            OsImageTask::Return => return self.leave_os_image(content),
+            OsImageTask::StartTrial => (SlotEvent::Start, "the firmware has started it".to_owned()),
+            OsImageTask::ExplainFallback => self.explain_fallback(slots, content)?,
+            OsImageTask::JudgeTrial => match node::read_active_release(&self.root)?.skipped.first() {
+                // The plan has checked that the image accepts the release, so the cause may well be the disk.
+                Some(skipped) => {
+                    (SlotEvent::Interrupt, format!("the image does not run the release: {}", skipped.reason))
+                }
+                None => {
+                    // The trial's own timeout takes over.
+                    systemd::stop_units(&["kubeboot-boot-deadline.timer"], Duration::from_secs(60))?;
+                    return self.judge_trial(slots, Slot::Os, Vec::new());
+                }
+            },
+        };
+        self.record_event((Slot::Os, content.digest), event, &reason).map(drop)
+    }
+
+    pub(super) fn leave_os_image(&mut self, content: &SlotContent) -> Result<(), HostError> {
+        let esp = Esp::open(&self.root)?;
+        // Without an entry, something else than the boot loader may have started this image, and would do so again.
+        esp.find_entry(content.version).advise("Fix: restart the machine from its disk")?;
+        esp.remove_entries(|version| version == content.version)?;
+        drop(esp);
+        self.reboot_machine()
+    }
+
+    /// An image is at fault only if the boot loader has used up its tries on the kernel that was signed.
+    fn explain_fallback(&self, slots: &Slots, content: &SlotContent) -> Result<(SlotEvent, String), HostError> {
+        let esp = Esp::open(&self.root)?;
+        let entry = esp
+            .find_entry(content.version)
+            .and_then(|entry| esp.verify_entry(&entry, &self.mount_slot(slots, Slot::Os)?.1).map(|()| entry));
+        Ok(match entry {
+            Ok(entry) if entry.tries_done >= BOOT_TRIES => {
+                (SlotEvent::Fail, format!("the image did not start in {BOOT_TRIES} tries: it crashes or hangs"))
+            }
+            Ok(_) => (SlotEvent::Interrupt, "the boot loader has not started the image".to_owned()),
+            Err(error) => (SlotEvent::Interrupt, error.to_string()),
+        })
+    }
+}

@@ -1,0 +1,207 @@
+//! How admins start and steer a rollout.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_upgrade::config::{CONFIG_KEYS, ConfigError, UpgradeConfig};
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep};
+use crate::cluster_upgrade::report::ClusterNode;
+use crate::cluster_upgrade::{MAX_EVENTS, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text};
+use crate::release::TargetVersion;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UpgradeCommand {
+    Pause,
+    Resume,
+    Finish,
+    RollBack,
+    /// Takes a node's lease away, and goes on without the node.
+    Override {
+        node: String,
+        reason: String,
+    },
+    /// Sets keys of the configuration. An empty value removes its key.
+    Configure(BTreeMap<String, String>),
+}
+
+/// Why a command changes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CommandRefusal {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("the cluster has had no upgrade")]
+    NoRollout,
+    #[error("{0} was condemned {1}")]
+    Condemned(TargetVersion, String),
+    #[error("no minor upgrade waits for its finish")]
+    NothingToFinish,
+    #[error("the control plane {0} is not Ready with the new release")]
+    NotReadyToFinish(String),
+    #[error("the minor upgrade is finished, so only a snapshot on {0} leads back")]
+    Finished(String),
+    #[error("the cluster has no node {0:?}")]
+    UnknownNode(String),
+    #[error("an override needs a reason")]
+    NoReason,
+}
+
+impl CommandRefusal {
+    pub fn suggest_fix(&self) -> &'static str {
+        match self {
+            Self::Config(_) => "correct it, or remove it with an empty value: kubeboot upgrade configure KEY=",
+            Self::Condemned(..) => {
+                "kubeboot rollback --cluster; or if only that node is at fault: kubeboot upgrade override"
+            }
+            Self::Finished(_) => {
+                "upgrade to a repaired release, or see \"After the finish\" in docs/cluster-upgrade.md"
+            }
+            Self::NoReason => "give one with --reason.",
+            _ => "see: kubeboot upgrade status",
+        }
+    }
+}
+
+impl UpgradeObject {
+    /// Starts a rollout that its plan allows. `admin` is none for an unattended one.
+    pub fn start_rollout(&mut self, rollout: Rollout, admin: Option<&str>, now: UnixSeconds) {
+        let (by, forced) =
+            (admin.unwrap_or("the setting release"), if rollout.options.force { ", forced" } else { "" });
+        let text = format!("{} ({}) is requested by {by}{forced}", rollout.version(), rollout.digest.abbreviate());
+        let number = self.state.record_event(now, &text);
+        self.state.verdicts.remove(&rollout.digest);
+        self.state.rollout = Some(Rollout { number, is_unattended: admin.is_none(), ..rollout });
+    }
+
+    /// After an error, the object must not be written.
+    pub fn apply_command(
+        &mut self,
+        command: &UpgradeCommand,
+        nodes: &[ClusterNode],
+        admin: &str,
+        now: UnixSeconds,
+    ) -> Result<(), CommandRefusal> {
+        let text = match command {
+            UpgradeCommand::Finish => return self.state.finish_rollout(nodes, Some(admin), now),
+            UpgradeCommand::RollBack => return self.state.roll_back(admin, now),
+            UpgradeCommand::Override { node, reason } => {
+                return self.state.override_node(nodes, node, reason, admin, now);
+            }
+            UpgradeCommand::Pause => {
+                self.data.insert("paused".to_owned(), "true".to_owned());
+                "paused".to_owned()
+            }
+            UpgradeCommand::Resume => {
+                let was_paused = self.data.remove("paused").is_some();
+                // A verdict must not keep a cluster paused, where neither a rollback nor another release could begin.
+                self.state.clear_failure().or_else(|refusal| if was_paused { Ok(()) } else { Err(refusal) })?;
+                "resumed".to_owned()
+            }
+            UpgradeCommand::Configure(changes) => self.configure(changes)?,
+        };
+        self.state.record_event(now, &format!("{text} by {admin}"));
+        Ok(())
+    }
+
+    fn configure(&mut self, changes: &BTreeMap<String, String>) -> Result<String, ConfigError> {
+        for (key, value) in changes {
+            if !value.is_empty() {
+                UpgradeConfig::parse(&[(key.clone(), value.clone())].into())?;
+                self.data.insert(key.clone(), value.clone());
+            } else if self.data.remove(key).is_none() && !CONFIG_KEYS.iter().any(|(known, _)| known == key) {
+                return Err(ConfigError::UnknownKey(key.clone()));
+            }
+        }
+        Ok(changes.iter().map(|(key, value)| format!("{key}={value} ")).collect::<String>() + "set")
+    }
+
+    /// A restored etcd brings back leases that were used long ago, and perhaps the upgrade that the admin has fled.
+    pub fn forget_restored_rollout(&mut self, now: UnixSeconds) {
+        self.state.leases.clear();
+        if self.state.rollout.take().is_some() || self.data.contains_key("release") {
+            self.data.insert("paused".to_owned(), "true".to_owned());
+            self.state.record_event(now, "etcd was restored, so the upgrade is ended and further ones are paused");
+        }
+    }
+}
+
+impl UpgradeState {
+    fn clear_failure(&mut self) -> Result<(), CommandRefusal> {
+        let Some(rollout) = &mut self.rollout else { return Ok(()) };
+        if let Some(verdict) = self.verdicts.get(&rollout.digest).filter(|_| rollout.phase != RolloutPhase::RollingBack)
+        {
+            return Err(CommandRefusal::Condemned(rollout.version(), verdict.clone()));
+        }
+        rollout.failure = None;
+        Ok(())
+    }
+
+    pub(super) fn finish_rollout(
+        &mut self,
+        nodes: &[ClusterNode],
+        admin: Option<&str>,
+        now: UnixSeconds,
+    ) -> Result<(), CommandRefusal> {
+        let rollout = self.rollout.as_mut().filter(|it| it.phase == RolloutPhase::Emulating && it.failure.is_none());
+        let rollout = rollout.ok_or(CommandRefusal::NothingToFinish)?;
+        let is_waiting = |node: &ClusterNode| {
+            let has_release = matches!(rollout.find_standing(node), NodeStanding::AwaitsFinish | NodeStanding::Done);
+            has_release && node.is_ready && !self.leases.contains_key(&node.name)
+        };
+        if let Some(node) = nodes.iter().find(|node| node.is_control_plane && !is_waiting(node)) {
+            return Err(CommandRefusal::NotReadyToFinish(node.name.clone()));
+        }
+        (rollout.phase, rollout.idle_since, rollout.is_unattended) = (RolloutPhase::Upgrading, None, admin.is_none());
+        let by = admin.unwrap_or("the setting finish-after");
+        self.record_event(now, &format!("the finish is requested by {by}: only a snapshot leads back from there"));
+        Ok(())
+    }
+
+    fn roll_back(&mut self, admin: &str, now: UnixSeconds) -> Result<(), CommandRefusal> {
+        let rollout = self.rollout.as_mut().ok_or(CommandRefusal::NoRollout)?;
+        if let Some(node) = &rollout.snapshot_node {
+            return Err(CommandRefusal::Finished(node.clone()));
+        }
+        (rollout.phase, rollout.idle_since, rollout.failure) = (RolloutPhase::RollingBack, None, None);
+        (rollout.is_unattended, rollout.has_canary_passed) = (false, false);
+        rollout.overridden.clear();
+        self.verdicts.entry(rollout.digest).or_insert_with(|| format!("in a rollback by {admin}"));
+        let number = self.record_event(now, &format!("a rollback is requested by {admin}"));
+        // The holders are away already, so they go back first.
+        for lease in self.leases.values_mut() {
+            *lease = UpgradeLease { number, step: NodeStep::RollBack, sources: Vec::new() };
+        }
+        Ok(())
+    }
+
+    fn override_node(
+        &mut self,
+        nodes: &[ClusterNode],
+        name: &str,
+        reason: &str,
+        admin: &str,
+        now: UnixSeconds,
+    ) -> Result<(), CommandRefusal> {
+        let rollout = self.rollout.as_mut().ok_or(CommandRefusal::NoRollout)?;
+        if reason.trim().is_empty() {
+            return Err(CommandRefusal::NoReason);
+        }
+        if rollout.failure.take_if(|failure| failure.node == name).is_some() {
+            if rollout.phase != RolloutPhase::RollingBack {
+                self.verdicts.remove(&rollout.digest);
+            }
+        } else if !nodes.iter().any(|node| node.name == name) {
+            return Err(CommandRefusal::UnknownNode(name.to_owned()));
+        }
+        let text = limit_text(&format!("overridden by {admin}: {reason}"));
+        rollout.overridden.insert(name.to_owned(), text.clone());
+        self.leases.remove(name);
+        self.record_event(now, &format!("{name}: {text}"));
+        self.overrides.extend(self.history.last().cloned());
+        self.overrides.drain(..self.overrides.len().saturating_sub(MAX_EVENTS));
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! What an admin sets for a cluster's upgrades: the release, maintenance windows, and limits.
+
+use std::collections::BTreeMap;
+
+use crate::certificates::{DAY, UnixSeconds};
+use crate::settings::{is_url, parse_seconds};
+use crate::upgrade::UpgradeOptions;
+use crate::upgrade::source::ReleaseSource;
+
+/// Each key, and the values that it takes.
+pub const CONFIG_KEYS: [(&str, &str); 9] = [
+    ("channel", "the http(s) URL of a folder, without a password or a query"),
+    ("release", "a version such as 1.37, or an http(s) or oci URL without a password or a query"),
+    ("windows", "days and times in UTC, such as: Mon-Fri 22:00-04:00, Sun 00:00-24:00"),
+    ("max-unavailable", "1 to 500 workers"),
+    ("finish-after", "a time such as 24h or 7d"),
+    ("paused", "true or false"),
+    ("hold", "a time of 5s to 1h"),
+    ("timeout", "a time of 5s to 1h"),
+    ("drain-timeout", "a time of 5s to 1h"),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpgradeConfig {
+    pub channel: Option<String>,
+    /// What the cluster upgrades to by itself.
+    pub release: Option<ReleaseSource>,
+    /// When a machine may begin an unattended step. Without any window, it always may.
+    pub windows: Vec<MaintenanceWindow>,
+    pub max_unavailable: usize,
+    /// The seconds after which a minor upgrade finishes by itself.
+    pub finish_after: Option<u64>,
+    pub is_paused: bool,
+    /// The options of unattended upgrades.
+    pub options: UpgradeOptions,
+}
+
+/// The value is left out, because a URL may contain a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    #[error("the upgrade setting {0:?} is unknown. Expected {keys}", keys = CONFIG_KEYS.map(|(key, _)| key).join(", "))]
+    UnknownKey(String),
+    #[error("the upgrade setting {key} is invalid. Expected {expected}")]
+    InvalidValue { key: &'static str, expected: &'static str },
+}
+
+impl UpgradeConfig {
+    pub fn parse(data: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
+        let mut config = UpgradeConfig {
+            channel: None,
+            release: None,
+            windows: Vec::new(),
+            max_unavailable: 1,
+            finish_after: None,
+            is_paused: false,
+            options: UpgradeOptions::DEFAULT,
+        };
+        for (name, value) in data {
+            let known = CONFIG_KEYS.into_iter().find(|(key, _)| key == name);
+            let (key, expected) = known.ok_or_else(|| ConfigError::UnknownKey(name.clone()))?;
+            config.set_value(key, value.trim()).ok_or(ConfigError::InvalidValue { key, expected })?;
+        }
+        Ok(config)
+    }
+
+    fn set_value(&mut self, key: &str, value: &str) -> Option<()> {
+        // Every node can read these values.
+        let is_public = !value.replace("@sha256:", "").contains(['@', '?']);
+        let limit = || parse_seconds(value).filter(|seconds| (5..=3600).contains(seconds)).map(|it| it as u32);
+        match key {
+            "channel" if is_public && is_url(value) => self.channel = Some(value.trim_end_matches('/').to_owned()),
+            "release" if is_public => self.release = Some(ReleaseSource::parse_remote(value)?),
+            "windows" => self.windows = value.split(',').map(MaintenanceWindow::parse).collect::<Option<_>>()?,
+            "max-unavailable" => self.max_unavailable = value.parse().ok().filter(|count| (1..=500).contains(count))?,
+            "finish-after" => self.finish_after = Some(parse_seconds(value)?),
+            "paused" => self.is_paused = value.parse().ok()?,
+            "hold" => self.options.hold = limit()?,
+            "timeout" => self.options.timeout = limit()?,
+            "drain-timeout" => self.options.drain_timeout = Some(limit()?),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    pub fn is_window_open(&self, now: UnixSeconds) -> bool {
+        self.windows.is_empty() || self.windows.iter().any(|window| window.contains(now))
+    }
+}
+
+/// A time of some days of the week. A window that passes midnight belongs to the day on which it opens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MaintenanceWindow {
+    /// Indices of [`WEEKDAYS`].
+    first_day: u64,
+    last_day: u64,
+    /// Seconds since midnight.
+    start: u64,
+    end: u64,
+}
+
+/// The days from 1 January 1970 on.
+const WEEKDAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
+
+impl MaintenanceWindow {
+    fn parse(text: &str) -> Option<Self> {
+        let (days, times) = text.trim().split_once(' ').unwrap_or(("Mon-Sun", text));
+        let ((first, last), (start, end)) =
+            (days.split_once('-').unwrap_or((days, days)), times.trim().split_once('-')?);
+        let parse_day = |name: &str| (0..).zip(WEEKDAYS).find(|(_, day)| day.eq_ignore_ascii_case(name)).map(|it| it.0);
+        let parse_time = |text: &str| {
+            let (hours, minutes) = text.split_once(':')?;
+            let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
+            Some(u64::from(hours) * 3600 + u64::from(minutes) * 60).filter(|time| minutes < 60 && *time <= DAY)
+        };
+        let (start, end) = (parse_time(start)?, parse_time(end)?);
+        let window = MaintenanceWindow { first_day: parse_day(first)?, last_day: parse_day(last)?, start, end };
+        (start != end && start < DAY).then_some(window)
+    }
+
+    fn contains(self, now: UnixSeconds) -> bool {
+        let since_first_opening = (now % (7 * DAY) + 7 * DAY - self.first_day * DAY - self.start) % (7 * DAY);
+        let length = if self.end > self.start { self.end - self.start } else { self.end + DAY - self.start };
+        since_first_opening / DAY <= (self.last_day + 7 - self.first_day) % 7 && since_first_opening % DAY < length
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cluster_upgrade::config::*;
+    use crate::release::timestamp::Timestamp;
+
+    fn parse(key: &str, value: &str) -> Result<UpgradeConfig, ConfigError> {
+        UpgradeConfig::parse(&[(key.to_owned(), value.to_owned())].into())
+    }
+
+    #[test]
+    fn window_belongs_to_the_day_on_which_it_opens() {
+        let config = parse("windows", "Mon-Fri 22:00-04:00, sun 00:00-24:00").unwrap();
+        // 21 December 2026 is a Monday.
+        let is_open = |time| config.is_window_open(format!("2026-12-{time}:00Z").parse::<Timestamp>().unwrap().unix());
+        assert_eq!(["21T22:00", "26T03:59", "27T00:00", "27T23:59"].map(is_open), [true; 4]);
+        assert_eq!(["21T03:00", "21T21:59", "26T04:00", "26T22:00"].map(is_open), [false; 4]);
+    }
+
+    #[test]
+    fn mistakes_and_secrets_are_refused() {
+        for (key, value) in [
+            ("window", "Sat 02:00-04:00"),
+            ("windows", ""),
+            ("windows", "Sat 02:00-25:00"),
+            ("max-unavailable", "0"),
+            ("release", "latest"),
+            ("release", "https://example.org/a?token=secret"),
+            ("channel", "https://ann:secret@example.org"),
+        ] {
+            assert!(!parse(key, value).unwrap_err().to_string().contains("secret"));
+        }
+    }
+
+    #[test]
+    fn every_key_is_documented() {
+        for (key, _) in CONFIG_KEYS {
+            assert!(include_str!("../../../../docs/cluster-upgrade.md").contains(&format!("`{key}`")), "{key}");
+        }
+    }
+}

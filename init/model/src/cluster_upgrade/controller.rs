@@ -1,0 +1,129 @@
+//! Ends and grants upgrade leases. Every control plane runs this, and compare-and-swap lets one of them win.
+
+use std::net::IpAddr;
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_upgrade::config::UpgradeConfig;
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep, choose_next_nodes};
+use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
+use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text};
+
+/// In seconds.
+const MAX_HEARTBEAT_AGE: u64 = 600;
+
+/// Takes the rollout as far as the nodes' reports allow. `nodes` must have been read after `object`.
+pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: UnixSeconds) {
+    let (config, state) = (object.parse_config(), &mut object.state);
+    for (name, lease) in state.leases.clone() {
+        if let Some(outcome) = collect_outcome(state, &lease, nodes.iter().find(|node| node.name == name)) {
+            state.leases.remove(&name);
+            state.record_event(now, &format!("{name}: {} {outcome}", lease.step));
+        }
+    }
+    if let Some(rollout) = state.rollout.as_mut().filter(|_| state.leases.is_empty()) {
+        forget_unused_snapshot(rollout, nodes);
+    }
+    record_end_of_phase(state, nodes, now);
+    let Ok(config) = config else { return };
+    finish_if_due(state, &config, nodes, now);
+    for (node, step) in choose_next_nodes(state, &config, nodes, now).unwrap_or_default() {
+        let number = state.record_event(now, &format!("{}: {step} begins", node.name));
+        let Some(rollout) = &mut state.rollout else { return };
+        if step == NodeStep::Finish {
+            rollout.snapshot_node.get_or_insert_with(|| node.name.clone());
+        }
+        let mut sources = choose_sources(rollout, nodes, now.wrapping_add(state.leases.len() as u64));
+        // A control plane asks workers last.
+        if node.is_control_plane {
+            sources.reverse();
+        }
+        state.leases.insert(node.name.clone(), UpgradeLease { number, step, sources });
+    }
+}
+
+/// Returns how a lease has ended, or none if its node keeps it.
+fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<&ClusterNode>) -> Option<String> {
+    let (Some(rollout), Some(node)) = (&mut state.rollout, node) else {
+        return Some("ends, because the node was removed".to_owned());
+    };
+    let reason = match node.find_progress(lease.number) {
+        // A node reports before it acts, so this one was off already.
+        None if !node.is_ready && !node.is_control_plane => return Some("is put off: it is not Ready".to_owned()),
+        None | Some(StepProgress::Working(_)) => return None,
+        Some(StepProgress::Done) if !node.is_ready => return None,
+        Some(StepProgress::Done) if rollout.find_step(node.report.as_ref()?) != Some(lease.step) => {
+            rollout.has_canary_passed |= !node.is_control_plane;
+            return Some("is done".to_owned());
+        }
+        Some(StepProgress::Done) => "the node reports success, but has not changed".to_owned(),
+        Some(StepProgress::Failed(reason)) => limit_text(reason),
+        Some(StepProgress::Condemned(reason)) => {
+            state.verdicts.entry(rollout.digest).or_insert_with(|| limit_text(&format!("on {}: {reason}", node.name)));
+            limit_text(reason)
+        }
+    };
+    rollout.failure.get_or_insert_with(|| NodeFailure { node: node.name.clone(), reason: reason.clone() });
+    Some(format!("failed, so no other node begins: {reason}"))
+}
+
+/// If no control plane has finished after all, a rollback is still possible, and the next attempt needs a snapshot.
+fn forget_unused_snapshot(rollout: &mut Rollout, nodes: &[ClusterNode]) {
+    let emulates = |node: &ClusterNode| {
+        node.is_ready && node.report.as_ref().is_some_and(|it| it.is_settled && it.effective_version != it.version)
+    };
+    if nodes.iter().filter(|node| node.is_control_plane).all(emulates) {
+        rollout.snapshot_node = None;
+    }
+}
+
+/// Lists a recent time by each control plane's clock. The finish can't be undone, so no single clock may bring it on.
+fn list_heartbeats(nodes: &[ClusterNode]) -> impl Iterator<Item = UnixSeconds> {
+    nodes.iter().filter(|node| node.is_control_plane).filter_map(|node| Some(node.heartbeat?.unix()))
+}
+
+fn record_end_of_phase(state: &mut UpgradeState, nodes: &[ClusterNode], now: UnixSeconds) {
+    let Some(rollout) = state.rollout.as_mut().filter(|it| it.idle_since.is_none() && it.failure.is_none()) else {
+        return;
+    };
+    if !state.leases.is_empty() || !rollout.list_due_nodes(nodes).is_empty() {
+        return;
+    }
+    (rollout.idle_since, rollout.is_unattended) = (Some(list_heartbeats(nodes).fold(now, u64::max)), true);
+    let passed_over = nodes.iter().filter(|node| matches!(rollout.find_standing(node), NodeStanding::PassedOver(_)));
+    let names = passed_over.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+    let text = match rollout.phase {
+        RolloutPhase::Emulating => "runs on the control planes, and waits for the finish",
+        RolloutPhase::Upgrading => "is rolled out",
+        RolloutPhase::RollingBack => "is rolled back",
+    };
+    let text = format!("{} {text}{}{names}", rollout.version(), if names.is_empty() { "" } else { "; passed over: " });
+    state.record_event(now, &text);
+}
+
+fn finish_if_due(state: &mut UpgradeState, config: &UpgradeConfig, nodes: &[ClusterNode], now: UnixSeconds) {
+    let time = state.rollout.as_ref().and_then(|rollout| rollout.find_finish_time(config));
+    let slowest = list_heartbeats(nodes).map(|time| time + MAX_HEARTBEAT_AGE).fold(now, u64::min);
+    if time.is_some_and(|time| slowest >= time) && !config.is_paused && config.is_window_open(now) {
+        // A refusal lasts until its control plane is back, and the status shows that one.
+        let _ = state.finish_rollout(nodes, None, now);
+    }
+}
+
+impl Rollout {
+    pub(super) fn find_finish_time(&self, config: &UpgradeConfig) -> Option<UnixSeconds> {
+        self.idle_since.filter(|_| self.phase == RolloutPhase::Emulating)?.checked_add(config.finish_after?)
+    }
+}
+
+/// Spreads transfers over the workers that have the file. Control planes are the last resort, because their disks
+/// belong to etcd, and because no lying worker can displace them.
+fn choose_sources(rollout: &Rollout, nodes: &[ClusterNode], rotation: u64) -> Vec<IpAddr> {
+    let (control_planes, workers) = rollout.list_sources(nodes).into_iter().partition(|node| node.is_control_plane);
+    let take_two = |mut group: Vec<&ClusterNode>| {
+        let first = rotation as usize % group.len().max(1);
+        group.rotate_left(first);
+        group.iter().filter_map(|node| node.address).take(2).collect::<Vec<_>>()
+    };
+    [take_two(workers), take_two(control_planes)].concat()
+}

@@ -1,0 +1,48 @@
+//! How far the holder of an upgrade lease is. Its slot table is the only memory, because the step replaces its agent.
+
+use crate::cluster_upgrade::order::NodeStep;
+use crate::cluster_upgrade::report::StepProgress;
+use crate::cluster_upgrade::{Rollout, UpgradeLease, limit_text};
+use crate::slots::{Slot, SlotState, Slots};
+use crate::upgrade::UpgradeOptions;
+use crate::upgrade::status::ReleaseStatus;
+
+/// Returns none if the node has yet to begin the step.
+pub fn judge_step(rollout: &Rollout, lease: &UpgradeLease, status: &ReleaseStatus) -> Option<StepProgress> {
+    let leaves = find_slot_to_leave(rollout, status).filter(|_| lease.step == NodeStep::RollBack);
+    if !status.is_settled() {
+        let activity = limit_text(status.progress.activity.as_deref().unwrap_or("starting"));
+        let is_upgrading = leaves.is_some_and(|slot| status.table.slots[&slot].state.is_upgrading());
+        return (!is_upgrading).then_some(StepProgress::Working(activity));
+    }
+    let attempt = status.table.slots.values().find(|content| content.options.lease == Some(lease.number));
+    let conclude =
+        |problem: &Option<String>| problem.as_deref().map(limit_text).map_or(StepProgress::Done, StepProgress::Failed);
+    match (lease.step, status.find_minor_upgrade()) {
+        (NodeStep::Install, _) if status.runs(rollout.version(), rollout.digest) => Some(StepProgress::Done),
+        (NodeStep::Install, _) => attempt.map(|content| match content.state {
+            SlotState::Condemned => StepProgress::Condemned(content.reason.clone()),
+            _ => StepProgress::Failed(content.reason.clone()),
+        }),
+        (NodeStep::RollBack, _) => leaves.is_none().then(|| conclude(&status.progress.recovery_problem)),
+        (_, Some(minor)) if attempt.is_some() => Some(conclude(&minor.problem)),
+        (NodeStep::Finish, Some(minor)) if !minor.has_finish_passed => None,
+        (NodeStep::UpgradeKubelet, Some(_)) => None,
+        (NodeStep::Finish | NodeStep::UpgradeKubelet, _) => Some(StepProgress::Done),
+    }
+}
+
+/// Returns the slot from which the rollout's release runs, or is about to.
+pub fn find_slot_to_leave(rollout: &Rollout, status: &ReleaseStatus) -> Option<Slot> {
+    let runs = status.runs(rollout.version(), rollout.digest);
+    let mut copies = status.table.slots.iter().filter(|(_, content)| content.digest == rollout.digest);
+    copies.find(|(_, it)| it.state.is_upgrading() || (runs && it.state == SlotState::Committed)).map(|(slot, _)| *slot)
+}
+
+/// Returns the options of this node's trial. `--force` waives only verdicts from before the admin gave it.
+pub fn choose_options(rollout: &Rollout, lease: &UpgradeLease, slots: &Slots) -> UpgradeOptions {
+    let is_condemned_since = slots.slots.values().any(|content| {
+        content.state == SlotState::Condemned && content.options.lease.is_some_and(|number| number > rollout.number)
+    });
+    UpgradeOptions { force: rollout.options.force && !is_condemned_since, lease: Some(lease.number), ..rollout.options }
+}

@@ -1,0 +1,153 @@
+//! The decisions of a cluster's upgrade (`docs/cluster-upgrade.md`).
+//!
+//! One ConfigMap has the admin's [`config`] and the [`UpgradeState`]. It changes only by compare-and-swap, so no
+//! machine leads and any may die.
+//!
+//! 1. [`plan`] says what would happen, and [`commands`] start and steer a [`Rollout`].
+//! 2. [`order`] says what each node has left to do, and which nodes come first.
+//! 3. [`controller`] runs on every control plane, and grants the upgrade leases.
+//! 4. [`holder`] tells a node with a lease what to do. The node answers in its [`report`].
+//! 5. [`view`] is what admins are told.
+
+pub mod commands;
+pub mod config;
+pub mod controller;
+pub mod holder;
+pub mod object;
+pub mod order;
+pub mod plan;
+pub mod report;
+#[cfg(test)]
+mod tests;
+pub mod view;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_upgrade::order::NodeStep;
+use crate::release::manifest::Digest;
+use crate::release::{ReleaseManifest, ReleaseVersion, TargetVersion};
+use crate::slots::LaterFields;
+use crate::upgrade::UpgradeOptions;
+
+const MAX_EVENTS: usize = 64;
+/// The longest text that is taken from a node or an admin, in characters.
+const MAX_TEXT_LENGTH: usize = 600;
+
+/// What the cluster has on record about its upgrades.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct UpgradeState {
+    /// The latest upgrade. It stays after its end, for machines that were off or that join later.
+    pub rollout: Option<Rollout>,
+    /// The nodes that may act now: one control plane, or some workers. No lease ends by time.
+    pub leases: BTreeMap<String, UpgradeLease>,
+    /// Why releases were condemned, on whichever node.
+    pub verdicts: BTreeMap<Digest, String>,
+    /// The latest events, oldest first.
+    pub history: Vec<UpgradeEvent>,
+    /// The latest overrides. The progress of a large cluster would soon push them out of the history.
+    pub overrides: Vec<UpgradeEvent>,
+    /// The newest versions that the channel offers this cluster.
+    pub available: Vec<TargetVersion>,
+    /// Why the channel can't be read, or why the configured release is not rolled out.
+    pub channel_problem: Option<String>,
+    #[serde(flatten)]
+    later_fields: LaterFields,
+}
+
+/// The upgrade of all nodes to one release or OS image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Rollout {
+    pub digest: Digest,
+    pub length: u64,
+    /// Only for planning: each node verifies the file itself.
+    pub manifest: ReleaseManifest,
+    pub options: UpgradeOptions,
+    /// The number of the event that started it.
+    pub number: u64,
+    pub phase: RolloutPhase,
+    /// Since when no node has had anything to do in this phase.
+    pub idle_since: Option<UnixSeconds>,
+    /// In a minor upgrade: the version that the cluster had.
+    pub previous_minor: Option<ReleaseVersion>,
+    /// The control plane that finished first, and so has the last snapshot from before the finish.
+    pub snapshot_node: Option<String>,
+    /// Whether no admin has just asked for what happens next, so that the maintenance windows apply.
+    pub is_unattended: bool,
+    /// Whether one worker has succeeded, after which several may upgrade at once.
+    pub has_canary_passed: bool,
+    pub failure: Option<NodeFailure>,
+    /// The nodes that an admin has taken out of this rollout, with the reason.
+    pub overridden: BTreeMap<String, String>,
+    #[serde(flatten)]
+    later_fields: LaterFields,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RolloutPhase {
+    /// A minor upgrade before its finish: only control planes change, and they behave as the previous version.
+    Emulating,
+    Upgrading,
+    RollingBack,
+}
+
+/// The failure that has stopped a rollout.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFailure {
+    pub node: String,
+    pub reason: String,
+}
+
+/// A node's right and duty to take one step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeLease {
+    /// The number of the event that granted it. A node acts on each number only once.
+    pub number: u64,
+    pub step: NodeStep,
+    /// Nodes that have the file.
+    pub sources: Vec<IpAddr>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeEvent {
+    pub number: u64,
+    pub time: UnixSeconds,
+    pub text: String,
+}
+
+impl UpgradeState {
+    /// Adds an event, and returns its number. Numbers keep up with the clock, so that an object which was deleted or
+    /// restored repeats none that a node remembers.
+    fn record_event(&mut self, time: UnixSeconds, text: &str) -> u64 {
+        let number = self.last_event_number().saturating_add(1).max(time.saturating_mul(1000));
+        self.history.push(UpgradeEvent { number, time, text: limit_text(text) });
+        self.history.drain(..self.history.len().saturating_sub(MAX_EVENTS));
+        number
+    }
+
+    pub fn last_event_number(&self) -> u64 {
+        self.history.last().map_or(0, |event| event.number)
+    }
+
+    /// Returns the rollout while machines act on it, or will do so by themselves.
+    pub fn find_running_rollout(&self) -> Option<&Rollout> {
+        self.rollout.as_ref().filter(|it| !self.leases.is_empty() || (it.idle_since.is_none() && it.failure.is_none()))
+    }
+}
+
+impl Rollout {
+    pub fn version(&self) -> TargetVersion {
+        self.manifest.target_version()
+    }
+}
+
+/// Makes a text from outside fit for the object, and for a terminal.
+pub fn limit_text(text: &str) -> String {
+    crate::console_text::replace_control_characters(&text.chars().take(MAX_TEXT_LENGTH).collect::<String>())
+}

@@ -1,0 +1,70 @@
+//! The ConfigMap of a cluster's upgrades, and who may read it. Whoever may write in its namespace is an admin.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::cluster_records::objects::NAMESPACE;
+use crate::cluster_upgrade::UpgradeState;
+use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
+
+pub const NAME: &str = "upgrade";
+pub const PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/upgrade";
+/// The only key that is kubeboot's own.
+const STATE_KEY: &str = "state";
+
+/// The ConfigMap. The default stands for one that does not exist.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UpgradeObject {
+    /// Has the resource version for compare-and-swap, and the labels and annotations of other tools.
+    pub metadata: Option<Value>,
+    /// The admin's keys.
+    pub data: BTreeMap<String, String>,
+    pub state: UpgradeState,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the key {STATE_KEY} of the ConfigMap {NAMESPACE}/{NAME} can't be read: {0}. Fix: remove that key")]
+pub struct DamagedStateError(#[from] serde_json::Error);
+
+impl UpgradeObject {
+    pub fn from_config_map(object: &Value) -> Result<Self, DamagedStateError> {
+        let mut data: BTreeMap<String, String> = Option::deserialize(&object["data"])?.unwrap_or_default();
+        let state = serde_json::from_str(data.remove(STATE_KEY).as_deref().unwrap_or("{}"))?;
+        Ok(UpgradeObject { metadata: object.get("metadata").cloned(), data, state })
+    }
+
+    pub fn to_config_map(&self) -> Value {
+        let mut data = json!(self.data);
+        data[STATE_KEY] = json!(self.state).to_string().into();
+        let metadata = self.metadata.clone().unwrap_or_else(|| json!({"name": NAME, "namespace": NAMESPACE}));
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
+    }
+
+    pub fn parse_config(&self) -> Result<UpgradeConfig, ConfigError> {
+        UpgradeConfig::parse(&self.data)
+    }
+}
+
+/// Reads only the number of a node's lease. The supervisor is as old as the OS image, and must not depend on more.
+pub fn read_lease_number(object: &Value, node: &str) -> Option<u64> {
+    let state: Value = object["data"][STATE_KEY].as_str()?.parse().ok()?;
+    state["leases"][node]["number"].as_u64()
+}
+
+/// Builds the Role and the RoleBinding by which nodes read the ConfigMap.
+pub fn build_reader_role() -> [Value; 2] {
+    let (group, name) = ("rbac.authorization.k8s.io", "kubeboot:upgrade");
+    let (version, metadata) = (format!("{group}/v1"), json!({"name": name, "namespace": NAMESPACE}));
+    let verbs = ["get", "list", "watch"];
+    let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME], "verbs": verbs});
+    let binding = json!({
+        "apiVersion": version,
+        "kind": "RoleBinding",
+        "metadata": metadata,
+        "roleRef": {"apiGroup": group, "kind": "Role", "name": name},
+        "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
+    });
+    [json!({"apiVersion": version, "kind": "Role", "metadata": metadata, "rules": [rule]}), binding]
+}

@@ -1,0 +1,191 @@
+//! What each node has left to do in a rollout, and which nodes may begin now.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
+use crate::cluster_upgrade::report::{ClusterNode, NodeReport};
+use crate::cluster_upgrade::{Rollout, RolloutPhase, UpgradeState};
+use crate::preflight::format_size;
+use crate::release::TargetVersion;
+use crate::release::compatibility::{StagingContext, find_staging_errors};
+use crate::upgrade::minor::MinorStep;
+use crate::upgrade::rules::{Refusal, check_os_image_fits, name_rule, refuse};
+
+/// What a node does with one lease. All control planes take one step before any takes the next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeStep {
+    Install,
+    /// A control plane stops behaving as the previous minor version.
+    Finish,
+    /// A control plane gets the kubelet and kube-proxy of its release.
+    UpgradeKubelet,
+    RollBack,
+}
+
+impl fmt::Display for NodeStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Where a node stands in the rollout's phase.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NodeStanding {
+    Done,
+    AwaitsFinish,
+    Due(NodeStep),
+    /// The rollout goes on without the node, and returns to it when the reason is gone.
+    PassedOver(String),
+}
+
+/// Why no further node may begin.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum WaitReason {
+    #[error("{0}. Fix: kubeboot upgrade configure")]
+    Config(#[from] ConfigError),
+    #[error("it is paused. To go on: kubeboot upgrade resume")]
+    Paused,
+    #[error("no maintenance window is open")]
+    WindowClosed,
+    #[error("the control plane {0} is not Ready. Fix: start it, or if it is lost: kubeboot node remove {0}")]
+    ControlPlaneAway(String),
+    #[error("the control plane {0} is starting, upgrading or rolling back")]
+    ControlPlaneBusy(String),
+    #[error(
+        "the control plane {0} is overridden, and versions may not drift apart. Fix: repeat the upgrade \
+         command, or remove that node"
+    )]
+    ControlPlaneBehind(String),
+    #[error("no node that is Ready has the file. If that lasts, repeat the upgrade command")]
+    NoSource,
+}
+
+impl Rollout {
+    /// Returns a node's next step, whether or not it can take it now.
+    pub(super) fn find_step(&self, report: &NodeReport) -> Option<NodeStep> {
+        if self.phase == RolloutPhase::RollingBack {
+            return report.installed.contains(&self.digest).then_some(NodeStep::RollBack);
+        }
+        let TargetVersion::Release(version) = self.version() else {
+            return (report.os_image.version() < self.version()).then_some(NodeStep::Install);
+        };
+        // Catching up never undoes what an admin has installed since.
+        let may_replace = report.version <= version || (self.options.force && self.idle_since.is_none());
+        match report.minor_step {
+            MinorStep::Emulated if report.effective_version != report.version => Some(NodeStep::Finish),
+            // A factory release that is only a last resort emulates too, and needs a slot to finish in.
+            _ if report.effective_version != report.version => Some(NodeStep::Install),
+            _ if report.digest != self.digest && may_replace => Some(NodeStep::Install),
+            MinorStep::Emulated => Some(NodeStep::Finish),
+            MinorStep::Finished => Some(NodeStep::UpgradeKubelet),
+            MinorStep::Complete => None,
+        }
+    }
+
+    /// Returns a rule by which the node would refuse the file.
+    pub(super) fn find_obstacle(&self, report: &NodeReport) -> Option<Refusal> {
+        let (now, os_level) = (self.manifest.created.min(self.manifest.expires), report.os_image.info.level);
+        let context = StagingContext { now, os_level, running: report.effective_version, lowest_allowed: None };
+        let errors = find_staging_errors(&self.manifest, &context);
+        errors.iter().find_map(|error| name_rule(&self.manifest, error)).or_else(|| {
+            let reason = format!("/var can't spare {}. Fix: free space there", format_size(self.length));
+            (report.spare_bytes < self.length).then(|| refuse("disk-space", reason))
+        })
+    }
+
+    pub fn find_standing(&self, node: &ClusterNode) -> NodeStanding {
+        let Some(report) = &node.report else {
+            return NodeStanding::PassedOver("its agent has not reported a release".to_owned());
+        };
+        let Some(step) = self.find_step(report) else { return NodeStanding::Done };
+        let (is_worker, installs) = (!node.is_control_plane, step == NodeStep::Install);
+        if self.phase == RolloutPhase::Emulating && (is_worker || !installs) {
+            return NodeStanding::AwaitsFinish;
+        }
+        let misfit = self.manifest.os_image.as_ref().and_then(|image| check_os_image_fits(image, &report.os_image));
+        let obstacle = misfit.or_else(|| self.find_obstacle(report).filter(|_| is_worker)).filter(|_| installs);
+        match self.overridden.get(&node.name).cloned().or(obstacle.map(|refusal| refusal.to_string())) {
+            Some(reason) => NodeStanding::PassedOver(reason),
+            None if is_worker && !node.is_ready => NodeStanding::PassedOver("it is not Ready".to_owned()),
+            None => NodeStanding::Due(step),
+        }
+    }
+
+    /// Lists the nodes that have a step to take, in order: control planes first, and in a rollback last.
+    pub fn list_due_nodes<'a>(&self, nodes: &'a [ClusterNode]) -> Vec<(&'a ClusterNode, NodeStep)> {
+        let find_due = |node| match self.find_standing(node) {
+            NodeStanding::Due(step) => Some((node, step)),
+            _ => None,
+        };
+        let mut due: Vec<_> = nodes.iter().filter_map(find_due).collect();
+        due.sort_by_key(|(node, step)| {
+            let goes_back = *step == NodeStep::RollBack;
+            // Nothing else moves while a control plane is not Ready, and the release may be the cause.
+            (node.is_ready || !goes_back, node.is_control_plane == goes_back, *step, &node.name)
+        });
+        due
+    }
+
+    pub(super) fn list_sources<'a>(&self, nodes: &'a [ClusterNode]) -> Vec<&'a ClusterNode> {
+        let has_file = |node: &&ClusterNode| node.report.as_ref().is_some_and(|it| it.files.contains(&self.digest));
+        nodes.iter().filter(|node| node.is_ready).filter(has_file).collect()
+    }
+
+    /// Checks that a control plane lets `next` take this step.
+    fn check_control_plane(&self, node: &ClusterNode, next: &ClusterNode, step: NodeStep) -> Result<(), WaitReason> {
+        if self.overridden.contains_key(&node.name) {
+            // It would come back with an API server that is older than the cluster's data or kubelets.
+            let is_behind =
+                node.report.as_ref().is_none_or(|it| it.effective_version.minor < self.manifest.version.minor);
+            if is_behind && self.phase == RolloutPhase::Upgrading && self.manifest.os_image.is_none() {
+                return Err(WaitReason::ControlPlaneBehind(node.name.clone()));
+            }
+            if !next.is_control_plane {
+                return Ok(());
+            }
+        }
+        match &node.report {
+            // A rollback may be what the node needs to become Ready.
+            _ if node == next && step == NodeStep::RollBack => Ok(()),
+            _ if !node.is_ready => Err(WaitReason::ControlPlaneAway(node.name.clone())),
+            Some(report) if report.is_settled => Ok(()),
+            _ => Err(WaitReason::ControlPlaneBusy(node.name.clone())),
+        }
+    }
+}
+
+/// Returns the nodes that may get a lease now.
+pub fn choose_next_nodes<'a>(
+    state: &UpgradeState,
+    config: &UpgradeConfig,
+    nodes: &'a [ClusterNode],
+    now: UnixSeconds,
+) -> Result<Vec<(&'a ClusterNode, NodeStep)>, WaitReason> {
+    let Some(rollout) = state.rollout.as_ref().filter(|rollout| rollout.failure.is_none()) else {
+        return Ok(Vec::new());
+    };
+    let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
+    let mut due = rollout.list_due_nodes(nodes);
+    due.retain(|(node, _)| !holds_lease(node));
+    let Some(&(next, step)) = due.first() else { return Ok(due) };
+    if config.is_paused {
+        return Err(WaitReason::Paused);
+    }
+    if rollout.is_unattended && !config.is_window_open(now) {
+        return Err(WaitReason::WindowClosed);
+    }
+    let (holders, others): (Vec<_>, Vec<_>) =
+        nodes.iter().filter(|node| node.is_control_plane).partition(|node| holds_lease(node));
+    others.iter().try_for_each(|node| rollout.check_control_plane(node, next, step))?;
+    let is_alone = next.is_control_plane || !holders.is_empty() || !rollout.has_canary_passed;
+    due.retain(|(node, _)| node.is_control_plane == next.is_control_plane);
+    due.truncate(if is_alone { 1 } else { config.max_unavailable }.saturating_sub(state.leases.len()));
+    if step == NodeStep::Install && !due.is_empty() && rollout.list_sources(nodes).is_empty() {
+        return Err(WaitReason::NoSource);
+    }
+    Ok(due)
+}

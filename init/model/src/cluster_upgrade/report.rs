@@ -1,0 +1,128 @@
+//! What each node says about itself, in an annotation of its Node. A worker may lie, so its report decides only about
+//! its own turn.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::health::parse_node;
+use crate::release::manifest::Digest;
+use crate::release::timestamp::Timestamp;
+use crate::release::{ReleaseVersion, ReleaseVersionError};
+use crate::slots::SlotState;
+use crate::upgrade::minor::{MinorStep, MinorUpgrade};
+use crate::upgrade::os_image::RunningOsImage;
+use crate::upgrade::status::ReleaseStatus;
+
+pub const REPORT_ANNOTATION: &str = "kubeboot.local/upgrade";
+const MAX_REPORT_LENGTH: usize = 8192;
+/// Free space is reported in these steps and up to 2 GiB, so that the report seldom changes.
+const SPACE_STEP: u64 = 64 << 20;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct NodeReport {
+    pub is_control_plane: bool,
+    pub version: ReleaseVersion,
+    pub digest: Digest,
+    /// The version that a control plane behaves as.
+    pub effective_version: ReleaseVersion,
+    /// The last step that has passed its health checks.
+    pub minor_step: MinorStep,
+    pub os_image: RunningOsImage,
+    pub spare_bytes: u64,
+    /// Whether no upgrade or rollback runs on the machine.
+    pub is_settled: bool,
+    /// What runs from a slot, and so can be rolled back.
+    pub installed: Vec<Digest>,
+    /// The files that the node can pass on.
+    pub files: Vec<Digest>,
+    /// The number of the node's lease, and how far its step is.
+    pub lease: Option<(u64, StepProgress)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StepProgress {
+    Working(String),
+    Done,
+    Failed(String),
+    /// The step failed by the release's own fault.
+    Condemned(String),
+}
+
+impl NodeReport {
+    pub fn new(
+        status: &ReleaseStatus,
+        is_control_plane: bool,
+        spare_bytes: u64,
+        files: Vec<Digest>,
+    ) -> Result<Self, ReleaseVersionError> {
+        let running = status.table.slots.values().filter(|content| status.runs(content.version, content.digest));
+        Ok(NodeReport {
+            is_control_plane,
+            version: status.active.version.parse()?,
+            digest: status.active.digest,
+            effective_version: status.active.effective_version()?,
+            minor_step: status.find_minor_upgrade().map_or(MinorStep::Complete, MinorUpgrade::checked_step),
+            os_image: status.os_image.clone(),
+            spare_bytes: spare_bytes.min(2 << 30) / SPACE_STEP * SPACE_STEP,
+            is_settled: status.is_settled(),
+            installed: running.filter(|it| it.state == SlotState::Committed).map(|content| content.digest).collect(),
+            files,
+            lease: None,
+        })
+    }
+
+    pub fn from_node(node: &Value) -> Option<Self> {
+        let text = node["metadata"]["annotations"][REPORT_ANNOTATION].as_str();
+        serde_json::from_str(text.filter(|text| text.len() <= MAX_REPORT_LENGTH)?).ok()
+    }
+}
+
+/// What an upgrade needs of a Node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterNode {
+    pub name: String,
+    pub address: Option<IpAddr>,
+    /// By its label, which no kubelet can set.
+    pub is_control_plane: bool,
+    pub is_ready: bool,
+    /// When the kubelet last wrote its status, by its own clock. It does so every five minutes.
+    pub heartbeat: Option<Timestamp>,
+    pub report: Option<NodeReport>,
+}
+
+impl ClusterNode {
+    pub fn from_json(node: &Value) -> Self {
+        let is_control_plane = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane").is_some();
+        let [addresses, conditions] =
+            ["addresses", "conditions"].map(|key| node["status"][key].as_array().into_iter().flatten());
+        ClusterNode {
+            name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+            address: addresses
+                .filter(|it| it["type"] == "InternalIP")
+                .find_map(|it| it["address"].as_str()?.parse().ok()),
+            is_control_plane,
+            heartbeat: conditions
+                .filter(|it| it["type"] == "Ready")
+                .find_map(|it| it["lastHeartbeatTime"].as_str()?.parse().ok()),
+            is_ready: parse_node(node).ready.is_some_and(|ready| ready.status),
+            // A control plane that has no label yet must not be upgraded together with workers.
+            report: NodeReport::from_node(node).filter(|report| report.is_control_plane == is_control_plane),
+        }
+    }
+
+    /// Returns what the node has said about the lease with this number.
+    pub fn find_progress(&self, lease: u64) -> Option<&StepProgress> {
+        self.report.as_ref()?.lease.as_ref().filter(|(number, _)| *number == lease).map(|(_, progress)| progress)
+    }
+}
+
+/// Returns whether another control plane has an older release. Only the oldest release applies its add-ons and
+/// policies, or they would flap while releases are mixed.
+pub fn has_older_control_plane(nodes: &[ClusterNode], own_name: &str, own: (ReleaseVersion, Digest)) -> bool {
+    let others = nodes.iter().filter(|node| node.is_control_plane && node.name != own_name);
+    others.filter_map(|node| node.report.as_ref()).any(|report| (report.version, report.digest) < own)
+}

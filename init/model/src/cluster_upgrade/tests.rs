@@ -1,0 +1,323 @@
+//! Runs the controller against nodes that succeed, fail, lie and lose power.
+
+use proptest::prelude::*;
+
+use crate::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
+use crate::cluster_upgrade::controller::advance_rollout;
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::plan::{ClusterPlan, build_rollout, plan_rollout};
+use crate::cluster_upgrade::report::{ClusterNode, NodeReport, StepProgress, has_older_control_plane};
+use crate::cluster_upgrade::view::ClusterUpgradeView;
+use crate::cluster_upgrade::*;
+use crate::release::manifest::OsImageInfo;
+use crate::release::timestamp::Timestamp;
+use crate::release::{VerifiedRelease, sample};
+use crate::upgrade::minor::MinorStep;
+use crate::upgrade::os_image::RunningOsImage;
+
+const OLD: Digest = Digest([1; 32]);
+const NEW: Digest = Digest([2; 32]);
+const SAME_MINOR: &str = "1.37.2-1";
+const PREVIOUS_MINOR: &str = "1.36.3-1";
+
+/// Three control planes and four workers, of which two may upgrade at once. The new release is 1.37.2-3.
+struct Cluster {
+    object: UpgradeObject,
+    nodes: Vec<ClusterNode>,
+    release: VerifiedRelease,
+    old: ReleaseVersion,
+    now: UnixSeconds,
+}
+
+fn build_report(is_control_plane: bool, version: ReleaseVersion) -> NodeReport {
+    NodeReport {
+        is_control_plane,
+        version,
+        digest: OLD,
+        effective_version: version,
+        minor_step: MinorStep::Complete,
+        os_image: RunningOsImage {
+            info: OsImageInfo { level: 1, version: 1, ..OsImageInfo::default() },
+            has_boot_loader: true,
+        },
+        spare_bytes: 1 << 30,
+        is_settled: true,
+        installed: Vec::new(),
+        files: vec![NEW],
+        lease: None,
+    }
+}
+
+impl Cluster {
+    fn new(version: &str) -> Self {
+        let old = version.parse().unwrap();
+        let build_node = |index: u8| ClusterNode {
+            // Workers come first in the alphabet.
+            name: format!("{}{index}", if index < 3 { "cp" } else { "a" }),
+            address: Some([10, 0, 0, index].into()),
+            is_control_plane: index < 3,
+            is_ready: true,
+            heartbeat: None,
+            report: Some(build_report(index < 3, old)),
+        };
+        let release =
+            VerifiedRelease { manifest: sample::manifest(), digest: NEW, key: sample::keys().ids()[0], length: 1 };
+        let object =
+            UpgradeObject { data: [("max-unavailable".into(), "2".into())].into(), ..UpgradeObject::default() };
+        Cluster { object, nodes: (0..7).map(build_node).collect(), release, old, now: 0 }
+    }
+
+    fn report(&mut self, index: usize) -> &mut NodeReport {
+        self.nodes[index].report.as_mut().unwrap()
+    }
+
+    fn start(&mut self, force: bool) -> ClusterPlan {
+        let options = UpgradeOptions { force, ..UpgradeOptions::DEFAULT };
+        let rollout = build_rollout(&self.release, options, &self.object.state, &self.nodes);
+        let plan = plan_rollout(&rollout, &self.object, &self.nodes, &[]);
+        if plan.refusals.is_empty() {
+            self.object.start_rollout(rollout, Some("ann"), self.now);
+        }
+        plan
+    }
+
+    fn command(&mut self, command: UpgradeCommand) -> Result<(), CommandRefusal> {
+        let mut changed = self.object.clone();
+        changed.apply_command(&command, &self.nodes, "ann", self.now).map(|()| self.object = changed)
+    }
+
+    /// Returns the holders of the lease.
+    fn advance(&mut self) -> String {
+        advance_rollout(&mut self.object, &self.nodes, self.now);
+        self.object.state.leases.keys().cloned().collect::<Vec<_>>().join("+")
+    }
+
+    fn answer(&mut self, index: usize, progress: StepProgress) {
+        let (node, manifest) = (&mut self.nodes[index], &self.release.manifest);
+        let Some(lease) = self.object.state.leases.get(&node.name).filter(|_| node.is_ready) else { return };
+        let report = node.report.as_mut().unwrap();
+        match (lease.step, &manifest.os_image) {
+            _ if progress != StepProgress::Done => {}
+            (NodeStep::Install, Some(image)) => report.os_image.info = image.clone(),
+            (NodeStep::Install, None) => {
+                (report.version, report.digest, report.installed) = (manifest.version, NEW, vec![NEW]);
+                match node.is_control_plane && self.old.minor < manifest.version.minor {
+                    true => report.minor_step = MinorStep::Emulated,
+                    false => report.effective_version = manifest.version,
+                }
+            }
+            (NodeStep::Finish, _) => {
+                (report.minor_step, report.effective_version) = (MinorStep::Finished, manifest.version)
+            }
+            (NodeStep::UpgradeKubelet, _) => report.minor_step = MinorStep::Complete,
+            (NodeStep::RollBack, _) => *report = build_report(node.is_control_plane, self.old),
+        }
+        report.lease = Some((lease.number, progress));
+    }
+
+    /// Lets every holder succeed, for at most this many rounds. Returns the holders of each round.
+    fn run(&mut self, rounds: usize) -> String {
+        let run_round = |_| {
+            let holders = self.advance();
+            (0..7).for_each(|index| self.answer(index, StepProgress::Done));
+            holders
+        };
+        (0..rounds).map(run_round).collect::<Vec<_>>().join(" ").trim().to_owned()
+    }
+
+    fn show(&self) -> String {
+        ClusterUpgradeView::new(&self.object, &self.nodes, "cp0", self.now).render()
+    }
+}
+
+#[test]
+fn control_planes_go_first_and_then_one_worker() {
+    for os_image in [None, Some(OsImageInfo { level: 1, version: 2, ..OsImageInfo::default() })] {
+        let mut cluster = Cluster::new(SAME_MINOR);
+        cluster.release.manifest.os_image = os_image;
+        cluster.start(false);
+        assert_eq!(cluster.run(20), "cp0 cp1 cp2 a3 a4+a5 a6");
+    }
+}
+
+#[test]
+fn minor_upgrade_goes_there_and_back_and_there() {
+    let mut cluster = Cluster::new(PREVIOUS_MINOR);
+    let plan = cluster.start(false).render();
+    assert_eq!(cluster.command(UpgradeCommand::Finish), Err(CommandRefusal::NotReadyToFinish("cp0".into())));
+    assert_eq!(cluster.run(20), "cp0 cp1 cp2");
+    insta::assert_snapshot!(plan + &cluster.show());
+    cluster.command(UpgradeCommand::RollBack).unwrap();
+    assert_eq!(cluster.run(20), "cp0 cp1 cp2");
+    assert_eq!(cluster.start(false).refusals[0].rule, "condemned");
+    cluster.start(true);
+    cluster.run(20);
+    cluster.command(UpgradeCommand::Finish).unwrap();
+    assert_eq!(cluster.run(20), "cp0 cp1 cp2 cp0 cp1 cp2 a3 a4+a5 a6");
+    cluster.start(true);
+    assert_eq!(cluster.command(UpgradeCommand::RollBack), Err(CommandRefusal::Finished("cp0".into())));
+}
+
+#[test]
+fn one_fast_clock_does_not_finish_the_upgrade() {
+    let mut cluster = Cluster::new(PREVIOUS_MINOR);
+    cluster.object.data.insert("finish-after".into(), "1h".into());
+    cluster.start(false);
+    cluster.run(20);
+    (cluster.now, cluster.nodes[1].heartbeat) = (3600, Timestamp::from_unix(10).ok());
+    assert_eq!(cluster.advance(), "");
+    cluster.nodes[1].heartbeat = Timestamp::from_unix(3400).ok();
+    assert_eq!(cluster.advance(), "cp0");
+    // The way back stays open if the first control plane can't even begin.
+    cluster.answer(0, StepProgress::Failed("no snapshot".into()));
+    cluster.advance();
+    cluster.command(UpgradeCommand::RollBack).unwrap();
+}
+
+#[test]
+fn worker_that_is_off_is_caught_up_in_a_window() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.object.data.insert("windows".into(), "01:00-02:00".into());
+    cluster.start(false);
+    cluster.run(3);
+    assert_eq!(cluster.advance(), "a3");
+    cluster.nodes[3].is_ready = false;
+    assert_eq!(cluster.run(20), "a4 a5+a6");
+    cluster.nodes[3].is_ready = true;
+    assert_eq!(cluster.run(20), "");
+    cluster.now = 3600;
+    assert_eq!(cluster.run(20), "a3");
+}
+
+#[test]
+fn dead_holder_keeps_the_lease_until_an_override() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.start(false);
+    cluster.advance();
+    (cluster.nodes[0].is_ready, cluster.now) = (false, 1 << 30);
+    assert_eq!(cluster.advance(), "cp0");
+    cluster.command(UpgradeCommand::Override { node: "cp0".into(), reason: "it burnt".into() }).unwrap();
+    assert_eq!(cluster.advance(), "");
+    assert!(cluster.show().contains("by ann: it burnt") && cluster.show().contains("kubeboot node remove cp0"));
+    cluster.nodes.remove(0);
+    assert_eq!(cluster.advance(), "cp1");
+}
+
+#[test]
+fn lying_worker_counts_only_in_its_own_turn() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.start(false);
+    cluster.advance();
+    let number = cluster.object.state.last_event_number();
+    cluster.report(3).lease = Some((number, StepProgress::Condemned("a lie".into())));
+    assert_eq!((cluster.run(3), cluster.advance()), ("cp0 cp1 cp2".into(), "a3".into()));
+    cluster.answer(3, StepProgress::Condemned("a lie".into()));
+    assert_eq!(cluster.run(20), "");
+    assert!(matches!(cluster.command(UpgradeCommand::Resume), Err(CommandRefusal::Condemned(..))));
+    cluster.command(UpgradeCommand::Override { node: "a3".into(), reason: "it lies".into() }).unwrap();
+    assert_eq!(cluster.run(20), "a4 a5+a6");
+}
+
+#[test]
+fn rollback_begins_with_a_control_plane_that_is_broken() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.start(false);
+    cluster.run(20);
+    cluster.nodes[2].is_ready = false;
+    cluster.command(UpgradeCommand::RollBack).unwrap();
+    assert_eq!(cluster.advance(), "cp2");
+    cluster.nodes[2].is_ready = true;
+    assert_eq!(cluster.run(20), "cp2 a3 a4+a5 a6 cp0 cp1");
+}
+
+#[test]
+fn plan_names_the_rule_that_is_broken() {
+    type Change = fn(&mut Cluster);
+    let cases: [(&str, Change, &str); 8] = [
+        ("1.35.0-1", |_| {}, "version-skew: cp0 runs 1.35.0-1, and an API server skips no"),
+        ("1.38.0-1", |_| {}, "version-skew: cp0 runs 1.38.0-1, and an API server can't read"),
+        ("1.37.3-1", |_| {}, "downgrade"),
+        (PREVIOUS_MINOR, |it| it.report(3).effective_version.minor = 33, "version-skew: a3 runs 1.33"),
+        (PREVIOUS_MINOR, |it| it.nodes[1].report = None, "version-skew: cp1 has not reported"),
+        (PREVIOUS_MINOR, |it| it.report(1).minor_step = MinorStep::Emulated, "unfinished-minor"),
+        (SAME_MINOR, |it| it.report(2).spare_bytes = 0, "disk-space: cp2"),
+        (
+            SAME_MINOR,
+            |it| {
+                it.start(false);
+                it.release.digest = Digest([3; 32]);
+            },
+            "one-at-a-time",
+        ),
+    ];
+    for (version, change, expected) in cases {
+        let mut cluster = Cluster::new(version);
+        change(&mut cluster);
+        let refusal = cluster.start(false).refusals[0].to_string();
+        assert!(refusal.starts_with(expected), "{refusal}");
+    }
+}
+
+#[test]
+fn only_the_oldest_release_applies_its_add_ons() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.start(false);
+    for expected in [[false, true, true], [false, false, true], [true; 3]] {
+        cluster.run(1);
+        let applies = |index: usize| {
+            let own = (cluster.report(index).version, cluster.report(index).digest);
+            !has_older_control_plane(&cluster.nodes, &format!("cp{index}"), own)
+        };
+        assert_eq!([0, 1, 2].map(applies), expected);
+    }
+}
+
+fn check_invariants(cluster: &Cluster, before: &UpgradeState) {
+    let (state, control_planes) = (&cluster.object.state, &cluster.nodes[..3]);
+    assert!(state.leases.len() <= if state.leases.keys().any(|name| name.starts_with("cp")) { 1 } else { 2 });
+    for (name, _) in state.leases.iter().filter(|(_, lease)| lease.number > before.last_event_number()) {
+        assert!(state.rollout.as_ref().unwrap().failure.is_none() && !cluster.object.data.contains_key("paused"));
+        assert!(name.starts_with('a') || control_planes.iter().all(|node| node.is_ready || node.name == *name));
+    }
+    let reports: Vec<_> = cluster.nodes.iter().flat_map(|node| &node.report).collect();
+    let oldest_api = reports[..3].iter().map(|report| report.effective_version.minor).min().unwrap();
+    assert!(reports.iter().all(|it| it.minor_step != MinorStep::Complete || it.version.minor <= oldest_api));
+}
+
+proptest! {
+    #[test]
+    fn any_sequence_keeps_the_rules_and_can_be_completed(
+        is_minor: bool,
+        events in proptest::collection::vec((0..40, 0..7_usize), 0..200),
+    ) {
+        let mut cluster = Cluster::new(if is_minor { PREVIOUS_MINOR } else { SAME_MINOR });
+        cluster.start(false);
+        for (event, index) in events {
+            let node = cluster.nodes[index].name.clone();
+            match event {
+                0 => cluster.nodes[index].is_ready = false,
+                1 | 2 => cluster.nodes.iter_mut().for_each(|node| node.is_ready = true),
+                3 => cluster.answer(index, StepProgress::Failed(String::new())),
+                4 => cluster.answer(index, StepProgress::Condemned(String::new())),
+                5 => _ = cluster.command(UpgradeCommand::Pause),
+                6 => _ = cluster.command(UpgradeCommand::RollBack),
+                7 => _ = cluster.command(UpgradeCommand::Override { node, reason: "x".into() }),
+                8 | 9 => _ = cluster.start(true),
+                10..14 => _ = cluster.command(UpgradeCommand::Resume),
+                14..18 => _ = cluster.command(UpgradeCommand::Finish),
+                _ => (0..=index).for_each(|index| cluster.answer(index, StepProgress::Done)),
+            }
+            let before = cluster.object.state.clone();
+            cluster.advance();
+            check_invariants(&cluster, &before);
+        }
+        cluster.nodes.iter_mut().for_each(|node| node.is_ready = true);
+        let _ = cluster.command(UpgradeCommand::Resume);
+        cluster.run(20);
+        prop_assert_eq!(cluster.start(true).refusals, []);
+        cluster.run(20);
+        let _ = cluster.command(UpgradeCommand::Finish);
+        cluster.run(20);
+        prop_assert_eq!(cluster.show().matches(" done").count(), 7, "{}", cluster.show());
+    }
+}

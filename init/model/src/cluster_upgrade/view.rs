@@ -1,0 +1,158 @@
+//! What admins are told about a cluster's upgrade.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_records::objects::format_time;
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::order::{NodeStanding, WaitReason, choose_next_nodes};
+use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
+use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeEvent, UpgradeState, limit_text};
+use crate::console_text::table::render_table;
+use crate::release::{ReleaseVersion, TargetVersion};
+
+/// The answer to `kubeboot upgrade status`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ClusterUpgradeView {
+    /// Whether a control plane has answered. Only those accept commands.
+    pub is_from_control_plane: bool,
+    /// Whether nodes act, or will do so without an admin.
+    pub is_running: bool,
+    pub summary: Vec<String>,
+    pub waits_for: Option<String>,
+    pub failure: Option<NodeFailure>,
+    pub nodes: Vec<NodeView>,
+    pub config: BTreeMap<String, String>,
+    pub history: Vec<UpgradeEvent>,
+    pub overrides: Vec<UpgradeEvent>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct NodeView {
+    pub name: String,
+    pub address: Option<IpAddr>,
+    pub is_control_plane: bool,
+    pub release: Option<ReleaseVersion>,
+    pub os_image: Option<TargetVersion>,
+    pub holds_lease: bool,
+    pub progress: String,
+}
+
+impl ClusterUpgradeView {
+    pub fn new(object: &UpgradeObject, nodes: &[ClusterNode], own_name: &str, now: UnixSeconds) -> Self {
+        let (state, config) = (&object.state, object.parse_config());
+        let own = nodes.iter().find(|node| node.name == own_name);
+        let running = own.and_then(|node| node.report.as_ref()).map(|it| (it.version, it.os_image.version()));
+        let next = config.clone().map_err(WaitReason::from).and_then(|it| choose_next_nodes(state, &it, nodes, now));
+        ClusterUpgradeView {
+            is_from_control_plane: own.is_some_and(|node| node.is_control_plane),
+            is_running: state.find_running_rollout().is_some() || next.as_ref().is_ok_and(|next| !next.is_empty()),
+            summary: summarize_upgrade(object, running),
+            waits_for: next.err().map(|reason| reason.to_string()),
+            failure: state.rollout.as_ref().and_then(|rollout| rollout.failure.clone()),
+            nodes: nodes.iter().map(|node| describe_node(state, node)).collect(),
+            // An invalid value may be a URL with a password.
+            config: config.map(|_| object.data.clone()).unwrap_or_default(),
+            history: state.history.clone(),
+            overrides: state.overrides.clone(),
+        }
+    }
+
+    /// Formats the summary and the nodes.
+    pub fn render(&self) -> String {
+        let format_row = |node: &NodeView| {
+            let role = if node.is_control_plane { "control-plane" } else { "worker" };
+            let [release, os_image] = [node.release.map(TargetVersion::Release), node.os_image]
+                .map(|version| version.map_or("?".to_owned(), String::from));
+            [node.name.clone(), role.to_owned(), release, os_image, node.progress.clone()]
+        };
+        let mut text = render_table(["NODE", "ROLE", "RELEASE", "OS", "PROGRESS"], self.nodes.iter().map(format_row));
+        text.extend(self.summary.iter().map(|line| format!("{line}\n")));
+        text.extend(self.waits_for.iter().map(|reason| format!("No further node begins, because {reason}\n")));
+        text
+    }
+
+    /// Formats the settings and the records.
+    pub fn render_records(&self) -> String {
+        let list = |events: &[UpgradeEvent]| events.iter().map(|event| format!("  {event}\n")).collect::<String>();
+        let settings = self.config.iter().map(|(key, value)| format!("  {key}={value}\n")).collect();
+        let sections = [("HISTORY", list(&self.history)), ("OVERRIDES", list(&self.overrides)), ("SETTINGS", settings)];
+        sections.iter().filter(|(_, text)| !text.is_empty()).map(|(title, text)| format!("{title}\n{text}\n")).collect()
+    }
+}
+
+impl fmt::Display for UpgradeEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", format_time(self.time), self.text)
+    }
+}
+
+fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
+    let lease = state.leases.get(&node.name);
+    let progress = match (lease, &state.rollout) {
+        (Some(lease), _) => match node.find_progress(lease.number) {
+            _ if !node.is_ready => format!("{}: not Ready. If it never returns: kubeboot upgrade override", lease.step),
+            Some(StepProgress::Working(activity)) => format!("{}: {activity}", lease.step),
+            _ => format!("{}: holds the upgrade lease", lease.step),
+        },
+        (None, Some(rollout)) if rollout.failure.as_ref().is_some_and(|it| it.node == node.name) => "failed".to_owned(),
+        (None, Some(rollout)) => match rollout.find_standing(node) {
+            NodeStanding::Done => "done".to_owned(),
+            NodeStanding::AwaitsFinish if !node.is_ready => "not Ready".to_owned(),
+            NodeStanding::AwaitsFinish => "waits for the finish".to_owned(),
+            NodeStanding::Due(step) => format!("{step} is due"),
+            NodeStanding::PassedOver(reason) => format!("passed over: {reason}"),
+        },
+        (None, None) => "-".to_owned(),
+    };
+    NodeView {
+        name: node.name.clone(),
+        address: node.address,
+        is_control_plane: node.is_control_plane,
+        release: node.report.as_ref().map(|report| report.version),
+        os_image: node.report.as_ref().map(|report| report.os_image.version()),
+        holds_lease: lease.is_some(),
+        progress: limit_text(&progress),
+    }
+}
+
+/// Returns the sentences for `kubeboot status`. `running` are the release and the OS image of the machine that speaks.
+pub fn summarize_upgrade(object: &UpgradeObject, running: Option<(ReleaseVersion, TargetVersion)>) -> Vec<String> {
+    let state = &object.state;
+    let is_newer = |version: &&TargetVersion| {
+        running.is_some_and(|(release, os_image)| version.as_release().map_or(**version > os_image, |it| it > release))
+    };
+    let offer = |version| format!("A newer version is available: kubeboot upgrade {version} --cluster");
+    let mut lines: Vec<_> = state.rollout.iter().map(|rollout| describe_rollout(rollout, object)).collect();
+    lines.extend(state.available.iter().filter(is_newer).map(offer));
+    lines.extend(state.channel_problem.clone());
+    lines
+}
+
+fn describe_rollout(rollout: &Rollout, object: &UpgradeObject) -> String {
+    let version = rollout.version();
+    let subject = if rollout.phase == RolloutPhase::RollingBack { "The rollback from" } else { "The upgrade to" };
+    let state = match (&rollout.failure, rollout.previous_minor) {
+        (Some(NodeFailure { node, reason }), _) => format!("has stopped at {node}: {reason}"),
+        _ if object.state.find_running_rollout().is_some() => "is under way.".to_owned(),
+        (None, Some(previous)) if rollout.phase == RolloutPhase::Emulating => {
+            let time = object.parse_config().ok().and_then(|config| rollout.find_finish_time(&config));
+            format!(
+                "is not finished{}: the cluster behaves as {}. Next: {}",
+                time.map(|time| format!(" before {}", format_time(time))).unwrap_or_default(),
+                previous.format_minor(),
+                crate::upgrade::rules::UNFINISHED_MINOR_FIX
+            )
+        }
+        (None, _) => "has ended.".to_owned(),
+    };
+    let snapshot =
+        rollout.snapshot_node.as_ref().map(|node| format!(" The snapshot from before its finish is on {node}."));
+    format!("{subject} {version} {state}{}", snapshot.unwrap_or_default())
+}

@@ -1,0 +1,122 @@
+//! A channel is a plain folder on a web server with releases, OS images, and a signed index of them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::release::manifest::Digest;
+use crate::release::signature::{KeyId, SignatureError};
+use crate::release::timestamp::Timestamp;
+use crate::release::{ReleaseKeys, TargetVersion};
+
+pub const INDEX_FILE: &str = "index.json";
+pub const INDEX_SIGNATURE_FILE: &str = "index.json.minisig";
+pub const MAX_INDEX_LENGTH: u64 = 1 << 20;
+
+/// The contents of [`INDEX_FILE`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelIndex {
+    /// Limits how long a server can hide newer releases behind an old index.
+    pub expires: Timestamp,
+    pub files: Vec<ChannelEntry>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelEntry {
+    pub version: TargetVersion,
+    pub digest: Digest,
+    /// The name of the file in the folder.
+    pub name: String,
+    /// The platform of an OS image.
+    pub platform: Option<String>,
+}
+
+/// Why a channel has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum ChannelIndexError {
+    #[error("its index is not genuine: {0}")]
+    Signature(#[from] SignatureError),
+    #[error("its index is signed with the revoked key {0}")]
+    RevokedKey(KeyId),
+    #[error("its index can't be read: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("its index expired at {0}. Fix: sign a new one, or correct the clock")]
+    Expired(Timestamp),
+}
+
+impl ChannelIndex {
+    /// Verifies the signature, and only then parses the index.
+    pub fn verify(
+        bytes: &[u8],
+        signature: &str,
+        keys: &ReleaseKeys,
+        revoked_keys: &BTreeSet<KeyId>,
+        now: UnixSeconds,
+    ) -> Result<Self, ChannelIndexError> {
+        if let Some(key) = revoked_keys.get(&keys.verify(bytes, signature)?) {
+            return Err(ChannelIndexError::RevokedKey(*key));
+        }
+        let index: Self = serde_json::from_slice(bytes)?;
+        if now > index.expires.unix() { Err(ChannelIndexError::Expired(index.expires)) } else { Ok(index) }
+    }
+
+    /// Returns the newest file whose version begins with `wanted`, such as `1.37` or `os`.
+    pub fn find_newest(&self, wanted: &str, platform: &str) -> Option<&ChannelEntry> {
+        let matches = |entry: &&ChannelEntry| {
+            let version = entry.version.to_string();
+            let rest = version.strip_prefix(wanted.trim_start_matches('v'));
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '-']))
+                && entry.platform.as_ref().is_none_or(|own| own == platform)
+        };
+        self.files.iter().filter(matches).max_by_key(|entry| entry.version)
+    }
+}
+
+/// Returns whether a text is a version or its beginning: `1.37`, `v1.37.2`, `1.37.2-4`, `os` or `os-3`.
+pub fn is_version_prefix(text: &str) -> bool {
+    let text = text.strip_prefix('v').unwrap_or(text);
+    ["", "-0", ".0-0"].iter().any(|rest| format!("{text}{rest}").parse::<TargetVersion>().is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::release::channel::*;
+    use crate::release::sample;
+
+    fn build_index() -> ChannelIndex {
+        let entry = |(version, platform): (&str, Option<&str>)| ChannelEntry {
+            version: version.parse().unwrap(),
+            digest: Digest([0; 32]),
+            name: version.to_owned(),
+            platform: platform.map(str::to_owned),
+        };
+        let files = [("1.37.10-1", None), ("1.37.1-9", None), ("os-2", Some("vm")), ("os-3", Some("metal"))];
+        ChannelIndex { expires: Timestamp::from_unix(100).unwrap(), files: files.map(entry).into() }
+    }
+
+    #[test]
+    fn beginning_of_a_version_selects_the_newest() {
+        let index = build_index();
+        for (wanted, expected) in
+            [("1.37", Some("1.37.10-1")), ("v1.37.1", Some("1.37.1-9")), ("1.3", None), ("os", Some("os-2"))]
+        {
+            assert!(is_version_prefix(wanted));
+            assert_eq!(index.find_newest(wanted, "vm").map(|entry| entry.name.as_str()), expected);
+        }
+        assert!(!is_version_prefix("1") && !is_version_prefix("1.37.2-4.release"));
+    }
+
+    #[test]
+    fn edited_expired_or_revoked_index_is_refused() {
+        let (bytes, keys) = (serde_json::to_vec(&build_index()).unwrap(), sample::keys());
+        let signature = sample::sign(0, &bytes);
+        let verify = |bytes: &[u8], revoked: &[KeyId], now| {
+            ChannelIndex::verify(bytes, &signature, &keys, &revoked.iter().copied().collect(), now)
+        };
+        assert_eq!(verify(&bytes, &[], 100).unwrap(), build_index());
+        assert!(matches!(verify(&bytes, &[], 101), Err(ChannelIndexError::Expired(_))));
+        assert!(matches!(verify(&bytes, &keys.ids(), 0), Err(ChannelIndexError::RevokedKey(_))));
+        assert!(matches!(verify(&[&bytes[..], b" "].concat(), &[], 0), Err(ChannelIndexError::Signature(_))));
+    }
+}

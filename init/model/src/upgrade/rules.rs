@@ -1,0 +1,141 @@
+//! The rules that refuse a genuine release or OS image. `docs/upgrade.md` lists them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_records::objects::format_time;
+use crate::release::compatibility::{IncompatibleReleaseError, find_staging_errors};
+use crate::release::manifest::OsImageInfo;
+use crate::release::{ReleaseManifest, VerifiedRelease};
+use crate::upgrade::UpgradeOptions;
+use crate::upgrade::os_image::RunningOsImage;
+use crate::upgrade::plan::UpgradeFacts;
+
+/// A rule that forbids the upgrade.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub rule: String,
+    /// What was found, and the fix.
+    pub reason: String,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.rule, self.reason)
+    }
+}
+
+pub(crate) fn refuse(rule: &str, reason: impl ToString) -> Refusal {
+    Refusal { rule: rule.to_owned(), reason: reason.to_string() }
+}
+
+/// Checks the rules that nobody can waive.
+pub(super) fn check_release(release: &VerifiedRelease, options: &UpgradeOptions, facts: &UpgradeFacts) -> Vec<Refusal> {
+    let (mut refusals, manifest) = (check_file(release, facts), &release.manifest);
+    let (running, new) = (facts.staging.running, manifest.version);
+    let changes_minor = (new.major, new.minor) != (running.major, running.minor);
+    let follows_cluster = options.lease.is_some() || facts.oldest_api_server.is_some_and(|api| new.minor <= api.minor);
+    if let Some(image) = &manifest.os_image {
+        refusals.extend(check_os_image_fits(image, &facts.os_image));
+    } else if changes_minor && (!follows_cluster || new < running) {
+        let reason = format!(
+            "one machine can't change its minor version of Kubernetes alone. Fix: add --cluster, or use a \
+             release of {}",
+            running.format_minor()
+        );
+        refusals.push(refuse("kubernetes-minor", reason));
+    }
+    // After the finish, another build may still repair a kubelet that failed.
+    let old_kubelet = facts.active.kubelet_version.filter(|_| changes_minor || manifest.os_image.is_some());
+    let emulated =
+        facts.active.emulated_version.filter(|_| !facts.active.is_last_resort() || manifest.os_image.is_some());
+    if let Some(previous) = emulated.or(old_kubelet) {
+        let reason = format!("the machine still needs {previous}. Fix: {UNFINISHED_MINOR_FIX}");
+        refusals.push(refuse("unfinished-minor", reason));
+    }
+    refusals
+}
+
+pub(crate) const UNFINISHED_MINOR_FIX: &str = "kubeboot upgrade finish, or kubeboot rollback --cluster";
+
+/// Checks the rules for which one control plane can speak for its whole cluster.
+pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
+    let (manifest, revoked) = (&release.manifest, &facts.slots.revoked_keys);
+    let mut errors = find_staging_errors(manifest, &facts.staging);
+    errors.extend(revoked.get(&release.key).copied().map(IncompatibleReleaseError::RevokedKey));
+    let mut refusals: Vec<_> = errors.iter().filter_map(|error| name_rule(manifest, error)).collect();
+    if manifest.revoked_keys.contains(&release.key) {
+        let reason = format!("the release revokes its own key {}. Fix: sign it with another key", release.key);
+        refusals.push(refuse("revoked-key", reason));
+    }
+    let VerifiedRelease { manifest: running, key, .. } = &facts.running;
+    refusals.extend(match &manifest.os_image {
+        Some(image) => {
+            let is_trusted = image.keys.contains(key) && !revoked.contains(key);
+            let fits = (running.os.min..=running.os.max).contains(&image.level);
+            let problem = if fits { format!("its key {key}") } else { format!("the OS level {}", image.level) };
+            let reason = format!(
+                "the image would not run {} because of {problem}. Fix: upgrade the release first",
+                running.version
+            );
+            (!is_trusted || !fits).then(|| refuse("os-keeps-release", reason))
+        }
+        None => {
+            let (old, new) = (read_etcd_minor(running), read_etcd_minor(manifest));
+            let reason = format!(
+                "expected etcd {old}, found {new}, from which no rollback leads back. Fix: use another release"
+            );
+            (old != new).then(|| refuse("etcd-minor", reason))
+        }
+    });
+    refusals
+}
+
+/// Returns none for the rules about an OS image's factory release, which an upgrade does not run.
+pub(crate) fn name_rule(manifest: &ReleaseManifest, error: &IncompatibleReleaseError) -> Option<Refusal> {
+    let rule = match error {
+        IncompatibleReleaseError::Expired { .. } => "expiry",
+        IncompatibleReleaseError::OsLevel { .. } => "os-level",
+        IncompatibleReleaseError::RevokedKey(_) => "revoked-key",
+        _ if manifest.os_image.is_some() => return None,
+        IncompatibleReleaseError::SkipsRelease { .. } => "upgradable-from",
+        IncompatibleReleaseError::BelowLowestAllowed { .. } => "lowest-allowed",
+    };
+    Some(refuse(rule, error))
+}
+
+fn read_etcd_minor(manifest: &ReleaseManifest) -> String {
+    let version = manifest.components.get("etcd").map_or("of no version", |version| version.trim_start_matches('v'));
+    version.split('.').take(2).collect::<Vec<_>>().join(".")
+}
+
+pub(crate) fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage) -> Option<Refusal> {
+    let OsImageInfo { version, platform, .. } = &running.info;
+    if !running.has_boot_loader {
+        Some(refuse("boot-loader", "no firmware has started the machine. Fix: boot its disk by UEFI"))
+    } else if image.platform != *platform {
+        let reason =
+            format!("the image is for {}. Fix: use one that was built with --platform {platform}", image.platform);
+        Some(refuse("os-platform", reason))
+    } else {
+        let reason = format!("the machine has os-{version}. Fix: use a higher --os-version, or kubeboot rollback");
+        (image.version < *version).then(|| refuse("os-version", reason))
+    }
+}
+
+pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
+    let running = facts.staging.running;
+    let verdict = facts.slots.verdicts.get(&release.digest).map(|verdict| {
+        let time = format_time(verdict.time);
+        ("condemned", format!("this release was condemned at {time}: {}", verdict.reason), "use another release")
+    });
+    let older = release.manifest.target_version().as_release().filter(|new| *new < running);
+    let downgrade = older.map(|new| ("downgrade", format!("{new} is older than {running}"), "use kubeboot rollback"));
+    let etcd = facts.etcd_problem.clone().map(|problem| ("etcd-health", problem, "repair that control plane first"));
+    let cluster = facts.cluster_upgrade.map(|version| {
+        ("cluster-upgrade", format!("the cluster's upgrade to {version} has not ended"), "see kubeboot upgrade status")
+    });
+    let broken = [verdict, downgrade, etcd, cluster].into_iter().flatten();
+    broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force"))).collect()
+}

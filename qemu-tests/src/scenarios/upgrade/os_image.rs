@@ -1,0 +1,121 @@
+//! A worker with firmware and systemd-boot takes OS images. An emulated machine needs ten minutes to receive and write
+//! one, so the same disk runs in user-mode Linux wherever the firmware has no part.
+
+use crate::machine::StartMethod;
+use crate::scenario::{READY_TIMEOUT, TestEnvironment, check_contains};
+use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
+use crate::scenarios::upgrade::join_failures;
+use crate::scenarios::upgrade::test_releases::describe_build;
+use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, wait_until};
+use anyhow::Result;
+use base64::Engine as _;
+use image_builder::cache::Cache;
+use image_builder::command::capture_output;
+use image_builder::image::{ImageOptions, build_image_with_release};
+use image_builder::progress::Progress;
+use image_builder::release::pack_os_image;
+use image_builder::tools_tree::ToolsTree;
+use model::token::NodeRole;
+use model::upgrade::status::ReleaseStatus;
+
+/// Builds `os-2` with these kernel parameters. Its factory release is newer than the machine's.
+fn build_os_image(env: &TestEnvironment, parameters: &[&str]) -> Result<String> {
+    let (cache, path, release) = (Cache::open()?, env.folder.join("os.release"), describe_build(9));
+    let kernel_parameters = parameters.iter().map(ToString::to_string).collect();
+    let (tools, options) =
+        (ToolsTree::ensure(&cache)?, ImageOptions { version: 2, kernel_parameters, ..ImageOptions::default() });
+    let image = build_image_with_release(&cache, &tools, &release, &options, &mut Progress::start())?;
+    pack_os_image(&cache, &tools, &image, &release, &options, &path)?;
+    Ok(path.display().to_string())
+}
+
+pub(super) fn check_images(env: &mut TestEnvironment) -> Result<()> {
+    let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
+    // QEMU can't share the founder's volume, whose images the worker has by now.
+    cluster.run_script("true")?;
+    cluster.spec.volumes.clear();
+    let shorter = base64::engine::general_purpose::STANDARD.encode("[Timer]\nOnBootSec=20\n");
+    let deadline = format!("systemd.set_credential_binary=systemd.unit-dropin.kubeboot-boot-deadline.timer:{shorter}");
+    check_good_image(cluster)?;
+    join_failures(vec![
+        check_broken_image(cluster, &["rdinit=/missing", "panic=1"], "did not start in 3 tries"),
+        check_broken_image(cluster, &["module_blacklist=vxlan"], "flannel"),
+        check_broken_image(
+            cluster,
+            &["rd.systemd.mask=initrd-switch-root.service", &deadline],
+            "did not start in 3 tries",
+        ),
+    ])
+}
+
+/// The kernel is torn at the first attempt, so the machine writes the image again, after a start by its firmware.
+fn check_good_image(cluster: &mut UpgradeCluster) -> Result<()> {
+    let image = build_os_image(cluster.env, &[])?;
+    check_contains(&write_image(cluster, &image)?, &["founder is passed over: boot-loader", "1.37.2-9 afterwards"])?;
+    let torn = cluster.env.folder.join("torn.efi");
+    std::fs::write(&torn, b"MZ")?;
+    run_on_esp(cluster, "mcopy", &["-o", &torn.to_string_lossy(), "::EFI/Linux/kubeboot_2+3-0.efi"])?;
+    for report in ["is not the signed one", "os-2 next-boot", "os-2 committed"] {
+        boot_by_firmware_until(cluster, report)?;
+    }
+    cluster.await_rollout(&["node-1 worker 1.37.2-1 os-2 done", "has ended"])?;
+    check_contains(&run_on_esp(cluster, "mdir", &["-b", "::EFI/Linux"])?, &["kubeboot_1.efi", "kubeboot_2.efi"])?;
+    cluster.await_cordon(false)?;
+    cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["node-1: roll-back is done"])?;
+    cluster.await_rollout(&["node-1 worker 1.37.2-1 os-1 done"])?;
+    leave_firmware(cluster)
+}
+
+fn check_broken_image(cluster: &mut UpgradeCluster, parameters: &[&str], verdict: &str) -> Result<()> {
+    let image = build_os_image(cluster.env, parameters)?;
+    write_image(cluster, &image)?;
+    boot_by_firmware_until(cluster, "os-2 suspect")?;
+    let status = cluster.await_status("the old image", |status| status.os_image.info.version == 1)?;
+    check_contains(&format!("{} in {}", status.active.version, status.active.location), &["1.37.2-1 in slot A"])?;
+    leave_firmware(cluster)?;
+    cluster.await_rollout(&["has stopped at node-1"])?;
+    cluster.upgrade_cluster(&image, &[], REFUSED, &["os-2 was condemned on node-1", verdict])?;
+    println!("       condemned: {}", parameters[0]);
+    cluster.await_cordon(false)
+}
+
+/// Upgrades the worker in user-mode Linux, up to its reboot. Returns the plan.
+fn write_image(cluster: &mut UpgradeCluster, image: &str) -> Result<String> {
+    let variable = "/sys/firmware/efi/efivars/LoaderEntrySelected-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
+    cluster
+        .run_script(&format!("systemd-run --wait sh -c 'mount -t tmpfs none /sys/firmware; mkdir -p {variable}'"))?;
+    let query = ["get", "node", "node-1", "-o", "jsonpath={.metadata.annotations}"];
+    let has_boot_loader = |text: &str| text.contains(r#"has_boot_loader\":true"#);
+    cluster.kubectl.wait_for_output("the worker's report", CONDITION_TIMEOUT, &query, has_boot_loader)?;
+    let plan = cluster.upgrade_cluster(image, &[], 0, &["reboots"])?;
+    cluster.machine.wait_until_stopped(READY_TIMEOUT).map(|()| plan)
+}
+
+/// Lets the firmware start the worker, as often as it reboots, until it reports this text.
+fn boot_by_firmware_until(cluster: &mut UpgradeCluster, text: &str) -> Result<()> {
+    cluster.spec.start_method = StartMethod::Firmware;
+    wait_until(text, READY_TIMEOUT, POLL_INTERVAL, || {
+        PollOutcome::from_result(
+            check_contains(&cluster.machine.report().text(), &[text])
+                .or_else(|missing| cluster.restart_if_stopped().and(Err(missing))),
+        )
+    })?;
+    println!("       {text}");
+    Ok(())
+}
+
+fn leave_firmware(cluster: &mut UpgradeCluster) -> Result<()> {
+    cluster.machine.cut_power()?;
+    cluster.spec.start_method = StartMethod::Kernel;
+    cluster.await_status("the worker to settle", ReleaseStatus::is_settled)?;
+    cluster.measure_boot().map(drop)
+}
+
+/// Runs a program of mtools on the worker's ESP.
+fn run_on_esp(cluster: &UpgradeCluster, program: &str, arguments: &[&str]) -> Result<String> {
+    let esp = format!("{}@@{}", cluster.spec.disk.display(), crate::disk::find_partition(&cluster.spec.disk, "esp")?.0);
+    capture_output(
+        ToolsTree::ensure(&Cache::open()?)?.command(program).args(["-i", &esp]).args(arguments),
+        "use the ESP",
+    )
+}
