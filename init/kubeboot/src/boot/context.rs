@@ -317,12 +317,15 @@ impl BootContext {
     /// Returns the input for rendering the node's configuration.
     ///
     /// # Errors
-    /// The record of the etcd membership is damaged.
+    /// The record of the etcd membership or of the active release is damaged.
     pub fn render_context<'a>(
         &'a self,
         root: &SystemRoot,
         cluster_id: &'a str,
     ) -> Result<RenderContext<'a>, HostError> {
+        // To guess "no emulation" from a damaged record would finish a minor upgrade on this machine alone.
+        let release =
+            files::exists(&root.path(paths::ACTIVE_RELEASE)).then(|| read_active_release(root)).transpose()?;
         Ok(RenderContext {
             settings: self.settings(),
             node: self.node(),
@@ -330,7 +333,7 @@ impl BootContext {
             membership: etcd::read_membership(root)?,
             mtu: self.mtu,
             has_host_ca_certs: node_files::has_host_ca_certs(root),
-            emulated_version: read_active_release(root).ok().and_then(|release| release.emulated_version),
+            emulated_version: release.and_then(|release| release.emulated_version),
             startup_file_digests: node_files::digest_startup_files(root),
         })
     }
