@@ -4,6 +4,7 @@ use model::release::manifest::Digest;
 use model::settings::Settings;
 use reqwest::{Url, header};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use crate::host::error::{Context, HostError};
 use crate::host::http;
@@ -16,12 +17,17 @@ pub fn open_artifact(root: &SystemRoot, settings: &Settings, reference: &str) ->
     let invalid = || HostError::unexpected("expected oci://HOST/NAME:TAG or oci://HOST/NAME@sha256:DIGEST");
     let (authority, path) = reference.trim_start_matches("oci://").split_once('/').ok_or_else(invalid)?;
     let (name, tag) = path.split_once('@').or_else(|| path.split_once(':')).ok_or_else(invalid)?;
+    let pinned = parse_digest(tag);
+    // Any other `@` may end a password with a slash in it, which must reach neither a wrong host nor an error.
+    if path.contains('@') && pinned.is_none() {
+        return Err(invalid());
+    }
     let (host, mut errors) = (authority.rsplit('@').next().unwrap_or_default(), Vec::new());
     let mirrors = settings.registry.mirrors.get(host).into_iter().flatten().cloned();
     for endpoint in mirrors.chain([format!("https://{authority}")]) {
         let url = format!("{}/v2/{name}/manifests/{tag}", endpoint.trim_end_matches('/'));
         let mut download = ReleaseDownload::new(root, settings, &url, RANGE_TIMEOUT)?;
-        match resolve_layer(&mut download) {
+        match resolve_layer(&mut download, pinned) {
             Ok(()) => return Ok(download),
             Err(error) => errors.push(error.context(download.url.origin().ascii_serialization())),
         }
@@ -29,14 +35,22 @@ pub fn open_artifact(root: &SystemRoot, settings: &Settings, reference: &str) ->
     Err(HostError::Several(errors)).context(format!("can't find {path} in the registry"))
 }
 
+fn parse_digest(text: &str) -> Option<Digest> {
+    text.strip_prefix("sha256:")?.parse().ok()
+}
+
 /// Points the download of a manifest at its layer.
-fn resolve_layer(download: &mut ReleaseDownload) -> Result<(), HostError> {
+fn resolve_layer(download: &mut ReleaseDownload, pinned: Option<Digest>) -> Result<(), HostError> {
     log_in(download)?;
     let request = download.build_request(download.url.clone());
     let manifest = fetch_document(request.header(header::ACCEPT, "application/vnd.oci.image.manifest.v1+json"))?;
+    let found = Digest(Sha256::digest(&manifest).into());
+    if let Some(expected) = pinned.filter(|expected| *expected != found) {
+        return Err(HostError::unexpected(format!("expected the manifest sha256:{expected}, found sha256:{found}")));
+    }
     let manifest: Value = serde_json::from_slice(&manifest)?;
     let layer = manifest["layers"][0]["digest"].as_str().filter(|_| manifest["layers"][1].is_null());
-    let digest = layer.and_then(|text| text.strip_prefix("sha256:")?.parse::<Digest>().ok());
+    let digest = layer.and_then(parse_digest);
     let digest = digest.ok_or_else(|| HostError::unexpected("expected an artifact with one layer"))?;
     download.url = download.url.join(&format!("../blobs/sha256:{digest}")).map_err(HostError::unexpected)?;
     Ok(())

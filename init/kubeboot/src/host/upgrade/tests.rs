@@ -5,9 +5,11 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use model::paths;
+use model::release::manifest::Digest;
 use model::release::sample;
 use model::settings::Settings;
 use model::slots::{Slot, SlotEvent};
+use sha2::{Digest as _, Sha256};
 
 use crate::host::files::{self, disk_space};
 use crate::host::machine::releases::locate_release_file;
@@ -177,10 +179,12 @@ fn local_blocks_are_not_fetched_unless_they_are_damaged() {
 }
 
 #[test]
-fn registry_gets_the_token_that_it_asks_for() {
+fn registry_gets_its_token_and_is_held_to_a_digest() {
     let (listener, layer) = (TcpListener::bind("127.0.0.1:0").unwrap(), format!("sha256:{}", "a".repeat(64)));
     let (url, mut settings) = (format!("http://{}", listener.local_addr().unwrap()), Settings::default());
-    settings.registry.mirrors.insert("registry.invalid".into(), vec![url.clone()]);
+    settings.registry.mirrors.insert("127.0.0.1:1".into(), vec![url.clone()]);
+    let manifest = serde_json::json!({"layers": [{"digest": layer}]}).to_string();
+    let digest = Digest(Sha256::digest(&manifest).into());
     let respond = move |mut stream: TcpStream| {
         let head: String =
             BufReader::new(&stream).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
@@ -192,7 +196,9 @@ fn registry_gets_the_token_that_it_asks_for() {
                     "HTTP/1.0 401 X\r\nWWW-Authenticate: Bearer realm=\"{url}/token\",scope=\"pull\"\r\n\r\n"
                 );
             }
-            "/v2/a/b/manifests/stable" => serde_json::json!({"layers": [{"digest": layer}]}).to_string().into(),
+            path if path == "/v2/a/b/manifests/stable" || path.starts_with("/v2/a/b/manifests/sha256:") => {
+                manifest.clone().into()
+            }
             path if path == format!("/v2/a/b/blobs/{layer}") => build_release(2),
             _ => Vec::new(),
         };
@@ -200,7 +206,11 @@ fn registry_gets_the_token_that_it_asks_for() {
     };
     std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| _ = respond(stream)));
     let machine = TestMachine::create();
-    machine
-        .stage(Slot::A, &mut open_artifact(&machine.root, &settings, "oci://registry.invalid/a/b:stable").unwrap())
-        .unwrap();
+    let open = |reference: &str| open_artifact(&machine.root, &settings, reference).map_err(|error| error.to_string());
+    machine.stage(Slot::A, &mut open("oci://127.0.0.1:1/a/b:stable").unwrap()).unwrap();
+    assert_eq!(open(&format!("oci://127.0.0.1:1/a/b@sha256:{digest}")).err(), None);
+    let error = open(&format!("oci://127.0.0.1:1/a/b@sha256:{}", Digest([0; 32]))).err().unwrap();
+    assert!(error.contains(&format!("found sha256:{digest}")), "{error}");
+    let error = open("oci://localhost:1/secret@127.0.0.1:1/a/b:stable").err().unwrap();
+    assert!(!error.contains("secret"), "{error}");
 }
