@@ -8,8 +8,8 @@ use model::release::compatibility::{IncompatibleReleaseError, find_boot_errors};
 use model::release::manifest::Digest;
 use model::release::{ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
 use model::slots::{
-    ActiveRelease, CheckedBy, ReleaseLocation, Slot, SlotEvent, Slots, StagedFileState, UnusableReleaseError,
-    list_committed_releases,
+    ActiveRelease, CheckedBy, ReleaseLocation, Slot, SlotEvent, SlotState, Slots, StagedFileState,
+    UnusableReleaseError, list_committed_releases,
 };
 use tracing::warn;
 
@@ -126,6 +126,12 @@ impl ReleaseStore {
             Ok(other) => UnusableReleaseError::Replaced(other.manifest.version).into(),
             Err(error) => name_file(&path, error).into(),
         };
+        // A committed OS image runs from its partitions. To discard it would reboot the machine into the old one.
+        if slot == Slot::Os
+            && slot_table::read_slots(&self.root).is_ok_and(|it| it.state(slot) == Some(SlotState::Committed))
+        {
+            return state;
+        }
         if let StagedFileState::Damaged(damage) = &state {
             warn!("the release in slot {slot} is discarded: {damage}");
             if let Err(error) = slot_table::record_event(&self.root, (slot, digest), SlotEvent::Discard, damage) {
