@@ -306,7 +306,12 @@ fn read_tree_hash() -> Option<u64> {
 /// fits into the remaining minutes is selected.
 fn sample_scenarios(all: &[&'static Scenario], seed: u64, mut minutes: u32) -> BTreeSet<&'static str> {
     let mut order = all.to_vec();
-    SeededRandom::new(seed).shuffle(&mut order);
+    order.retain(|scenario| matches!(scenario.schedule, Schedule::Sampled(_)));
+    // The longest scenarios fit only in the first place, so the scenarios take that place in turn.
+    if let Some(first) = seed.checked_rem(order.len() as u64).and_then(|index| usize::try_from(index).ok()) {
+        order.swap(0, first);
+        SeededRandom::new(seed).shuffle(&mut order[1..]);
+    }
     let fits = |scenario: &&Scenario| match scenario.schedule {
         Schedule::Sampled(duration) if duration <= minutes => {
             minutes -= duration;
@@ -501,13 +506,12 @@ mod tests {
         };
         let always = list_names(|schedule| schedule == Schedule::Always);
         let mut missing = list_names(|schedule| matches!(schedule, Schedule::Sampled(_)));
-        // The longest scenarios fit only if they are drawn first, about once in fifty runs.
-        for seed in 0..1000 {
+        for seed in 0..100 {
             let names: BTreeSet<_> = select(seed).into_iter().map(|(name, _)| name).collect();
             assert!(always.iter().all(|name| names.contains(name)), "{names:?}");
             missing.retain(|name| !names.contains(name));
         }
-        assert!(missing.is_empty(), "none of a thousand seeds selects {missing:?}");
+        assert!(missing.is_empty(), "none of a hundred seeds selects {missing:?}");
     }
 
     #[test]
