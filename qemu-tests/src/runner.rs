@@ -15,16 +15,13 @@ use image_builder::command;
 use crate::disk::MountedVar;
 use crate::lab::{Lab, Labs};
 use crate::machine::{Backend, report_channel};
-use crate::scenario::{Scenario, Schedule, TestEnvironment};
+use crate::scenario::{Scenario, TestEnvironment};
 use crate::summary::TestCounts;
 use crate::test_image::TestRelease;
 use crate::timeout;
 
 /// How many failures are kept. The oldest are deleted first.
 const MAX_KEPT_FAILURES: usize = 20;
-
-/// How long one run of a scenario may take: several times what the longest scenario takes on a busy host.
-const SCENARIO_TIMEOUT: Duration = Duration::from_secs(25 * 60);
 
 /// One scenario with the seed it runs with.
 #[derive(Clone, Copy)]
@@ -170,8 +167,7 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
     };
     let folder = lab.folder.join(format!("{}-{}", slugify(name), job.seed));
     let (labs, env_folder) = (Arc::clone(labs), folder.clone());
-    // A minor upgrade there, back and there again restarts control planes fifteen times.
-    let limit = SCENARIO_TIMEOUT * if job.scenario.schedule == Schedule::LongRunsOnly { 4 } else { 1 };
+    let limit = job.scenario.requirements.timeout;
     let result = timeout::run_with_timeout(limit, &folder.to_string_lossy(), move || {
         let (lab, backend) = select_backend(&labs, job.scenario)?;
         let mut env = TestEnvironment::new(lab, backend, job.scenario.requirements, env_folder, job.seed)?;

@@ -56,6 +56,8 @@ pub struct Requirements {
     pub release: TestRelease,
     /// The factory release of machines started with [`TestEnvironment::start_joining_release`], if there are any.
     pub joining_release: Option<TestRelease>,
+    /// How long one run of the scenario may take on a busy host.
+    pub timeout: Duration,
 }
 
 impl Requirements {
@@ -73,6 +75,7 @@ pub const ONE_MACHINE: Requirements = Requirements {
     memory_mib: 2048,
     release: TestRelease::Default,
     joining_release: None,
+    timeout: Duration::from_secs(25 * 60),
 };
 
 /// How long a machine may take from power-on to Ready on a busy build machine that emulates the processor. In

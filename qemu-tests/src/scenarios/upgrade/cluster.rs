@@ -47,6 +47,7 @@ pub(super) struct UpgradeCluster<'a, 'lab> {
 pub(super) struct RunningCommand {
     child: Child,
     log: PathBuf,
+    timeout: Duration,
 }
 
 impl Drop for RunningCommand {
@@ -76,11 +77,21 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
         }
         specs.iter_mut().for_each(change);
         let power_on = Instant::now();
-        let mut others = specs.iter().map(|spec| env.start_machine(spec.clone())).collect::<Result<Vec<_>>>()?;
+        // A large cluster starts all at once, because its upgrade is compared with that time.
+        let is_large = specs.len() > 3;
+        let (first, rest) = specs.split_at(if is_large { specs.len() } else { 1 });
+        let mut others = first.iter().map(|spec| env.start_machine(spec.clone())).collect::<Result<Vec<_>>>()?;
         let kubectl = env.await_admin_kubectl(&*others[0])?;
         await_ready_event(&*others[0])?;
+        for spec in rest {
+            others.push(env.start_machine(spec.clone())?);
+        }
         specs.iter().zip(&others).try_for_each(|(spec, machine)| await_node_ready(&kubectl, &spec.name, &**machine))?;
         let start_time = power_on.elapsed();
+        // Any reported error fails the start, unless so many machines share the processors that their own deadlines pass.
+        if !is_large {
+            others.iter().try_for_each(|machine| await_ready_event(&**machine).map(drop))?;
+        }
         others.iter().try_for_each(|machine| await_healthy(&**machine).map(drop))?;
         let (spec, machine) = specs.pop().zip(others.pop()).context("a cluster has a founder")?;
         let client = AdminClient::new(env, &kubectl, &tokens)?;
@@ -107,7 +118,11 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
         let log = self.env.folder.join(format!("command-{:02}.log", self.command_count));
         let file = File::create(&log)?;
         let mut command = self.client.build_command(index, &self.key, arguments);
-        Ok(RunningCommand { child: command.stdout(file.try_clone()?).stderr(file).spawn()?, log })
+        // These commands wait for one machine after another.
+        let is_rollout =
+            arguments.contains(&"--cluster") || matches!(arguments, ["upgrade", "status" | "finish" | "resume", ..]);
+        let timeout = READY_TIMEOUT * if is_rollout { 3 } else { 1 };
+        Ok(RunningCommand { child: command.stdout(file.try_clone()?).stderr(file).spawn()?, log, timeout })
     }
 
     pub(super) fn spawn(&mut self, arguments: &[&str]) -> Result<RunningCommand> {
@@ -117,7 +132,7 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     /// Waits for a command's end, and checks its exit code and its output.
     pub(super) fn finish(&mut self, mut command: RunningCommand, code: i32, expected: &[&str]) -> Result<String> {
         let read_output = || fs::read_to_string(&command.log).unwrap_or_default();
-        let status = wait_until("kubeboot to end", 3 * READY_TIMEOUT, Duration::from_millis(100), || {
+        let status = wait_until("kubeboot to end", command.timeout, Duration::from_millis(100), || {
             match self.restart_if_stopped().and_then(|()| Ok(command.child.try_wait()?)) {
                 Ok(Some(status)) => PollOutcome::Met(status),
                 Ok(None) => PollOutcome::Pending(read_output()),

@@ -14,6 +14,8 @@ mod test_releases;
 mod unattended;
 mod web_server;
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment};
@@ -28,8 +30,19 @@ const fn define(
     Scenario { name, requirements: Requirements { machine_count, ..ONE_MACHINE }, schedule, run }
 }
 
-const fn define_minor(name: &'static str, machine_count: u8, run: fn(&mut TestEnvironment) -> Result<()>) -> Scenario {
+/// Defines a scenario with several cluster upgrades, which restart machines up to fifteen times.
+const fn define_rollouts(
+    name: &'static str,
+    machine_count: u8,
+    run: fn(&mut TestEnvironment) -> Result<()>,
+) -> Scenario {
     let mut scenario = define(name, machine_count, Schedule::LongRunsOnly, run);
+    scenario.requirements.timeout = Duration::from_secs(100 * 60);
+    scenario
+}
+
+const fn define_minor(name: &'static str, machine_count: u8, run: fn(&mut TestEnvironment) -> Result<()>) -> Scenario {
+    let mut scenario = define_rollouts(name, machine_count, run);
     scenario.requirements.release = TestRelease::OldestKubernetes;
     scenario.requirements.joining_release = Some(TestRelease::Default);
     scenario
@@ -91,16 +104,14 @@ pub const SCENARIOS: &[Scenario] = &[
         Schedule::Sampled(7),
         backup::check_new_hardware,
     ),
-    define(
+    define_rollouts(
         "Cluster upgrade: five machines take a build in order under load, and wait for a lost control plane",
         5,
-        Schedule::LongRunsOnly,
         order::check_five_machines,
     ),
-    define(
+    define_rollouts(
         "Cluster upgrade: the holder of the lease dies, is overridden and is caught up; a failure stops the rest",
         3,
-        Schedule::LongRunsOnly,
         order::check_lease_and_failure,
     ),
     define(
@@ -119,10 +130,9 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         minor::check_snapshot,
     ),
-    define(
+    define_rollouts(
         "OS image: a worker takes one and rolls back; a torn kernel, a panic, a hang or no vxlan do no harm",
         2,
-        Schedule::LongRunsOnly,
         os_image::check_images,
     ),
 ];
