@@ -98,7 +98,7 @@ impl Supervisor {
             if observer.find_disturbance().is_some() {
                 return Ok(());
             }
-            health.observe_pending();
+            health.observe_for_trial();
             let results = health::evaluate_checks(health.expected(), health.observed());
             let failure = results.into_iter().find(|result| !result.pass && result.check != "system-pods");
             failure.map_or(Ok(()), |failure| Err(failure.observed))
