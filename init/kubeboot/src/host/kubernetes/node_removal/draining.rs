@@ -59,6 +59,9 @@ impl NodePods for ApiNodePods<'_> {
 /// Evicts the node's pods until none is left, for at most `limit`. Calls `keep_alive` before each API call, and
 /// stops if it returns an error.
 ///
+/// As for `kubectl drain`, only the pods of the first listing count: a workload that tolerates the cordon puts each
+/// replacement on the node again.
+///
 /// # Errors
 /// [`RemovalStepError`]: pods are left, with the last observed state, or `keep_alive` returned an error.
 pub(in crate::host::kubernetes) fn drain_node(
@@ -68,9 +71,9 @@ pub(in crate::host::kubernetes) fn drain_node(
 ) -> Result<(), RemovalStepError> {
     let start = pods.now();
     let time_left = || limit.saturating_sub(pods.now().saturating_sub(start));
-    let mut last_seen = None;
+    let (mut first_listing, mut last_seen) = (None, None);
     loop {
-        match run_eviction_round(pods, &time_left, keep_alive).map_err(RemovalStepError::Aborted)? {
+        match run_eviction_round(pods, &mut first_listing, &time_left, keep_alive).map_err(RemovalStepError::Aborted)? {
             EvictionRound::Drained => return Ok(()),
             EvictionRound::PodsRemain(state) if !time_left().is_zero() => last_seen = Some(state),
             // A round that the limit cut short would hide the reason that earlier ones found.
@@ -102,6 +105,7 @@ enum EvictionRound {
 
 fn run_eviction_round(
     pods: &dyn NodePods,
+    first_listing: &mut Option<Vec<Pod>>,
     time_left: &dyn Fn() -> Duration,
     keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
 ) -> Result<EvictionRound, AbortError> {
@@ -110,10 +114,12 @@ fn run_eviction_round(
     if timeout.is_zero() {
         return Ok(EvictionRound::TimedOut(None));
     }
-    let remaining = match pods.list_remaining(timeout) {
+    let mut remaining = match pods.list_remaining(timeout) {
         Ok(remaining) => remaining,
         Err(reason) => return Ok(EvictionRound::PodsRemain(reason.to_string())),
     };
+    let first_listing = first_listing.get_or_insert_with(|| remaining.clone());
+    remaining.retain(|pod| first_listing.contains(pod));
     let Some(first) = remaining.first() else { return Ok(EvictionRound::Drained) };
     let mut first_error = None;
     for (asked, pod) in remaining.iter().enumerate() {
@@ -214,6 +220,22 @@ mod tests {
             reason.starts_with("waited 5.0 s for the node's pods to move; last seen: pods left: 2; default/pod-0: its"),
             "{reason}"
         );
+    }
+
+    #[test]
+    fn replacements_on_the_cordoned_node_do_not_stop_a_drain() {
+        let pods = FakeNodePods::new(1, vec![(SECOND, true)]);
+        let replace_evicted_pod = &mut || {
+            let replacement =
+                Pod { namespace: "default".into(), name: "web-0".into(), uid: format!("{:?}", pods.now()) };
+            let mut pods = pods.pods.borrow_mut();
+            if pods.is_empty() {
+                pods.push(replacement);
+            }
+            Ok(())
+        };
+        assert!(drain_node(&pods, SECOND * 300, replace_evicted_pod).is_ok());
+        assert_eq!(pods.pods.borrow()[0].name, "web-0");
     }
 
     #[test]
