@@ -1,6 +1,7 @@
 //! Observes a node before and during a trial: health checks, crashes, and the surroundings.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -149,10 +150,7 @@ impl TrialObserver {
             }));
         }
         for (program, folder) in list_log_folders(&self.root) {
-            // The kubelet names each log after the container's restart count.
-            let logs = files::list_directory(&folder).unwrap_or_default();
-            let restarts =
-                logs.iter().filter_map(|log| log.file_stem()?.to_str()?.parse().ok()).max().unwrap_or_default();
+            let Some(restarts) = read_restart_count(&folder, self.boot_time) else { continue };
             let count = self.count_new_restarts(folder.display().to_string(), restarts);
             let message = || read_last_line(&folder.join(format!("{}.log", restarts - 1)));
             crashes.extend((count > 0).then(|| Crash { program: program.to_owned(), count, message: message() }));
@@ -179,6 +177,14 @@ fn list_log_folders(root: &SystemRoot) -> Vec<(&'static str, PathBuf)> {
         .collect()
 }
 
+/// The kubelet names each log after the container's restart count. Logs of earlier boots are ignored, because the
+/// container's first start after a reboot raises the count too, and is no crash.
+fn read_restart_count(folder: &Path, boot_time: u64) -> Option<u32> {
+    let is_from_this_boot = |log: &&PathBuf| log.metadata().is_ok_and(|it| it.mtime().unsigned_abs() >= boot_time);
+    let logs = files::list_directory(folder).ok()?;
+    logs.iter().filter(is_from_this_boot).filter_map(|log| log.file_stem()?.to_str()?.parse().ok()).max()
+}
+
 /// Returns the last line that a service's program has logged at this boot.
 pub fn read_last_message(unit: &str) -> String {
     // The journal often can't tell the unit of a process that ends at once, but it knows the name of the stream.
@@ -196,4 +202,27 @@ fn read_last_line(log: &Path) -> String {
     let line =
         process::run_program("tail", &["--lines=1", &log.to_string_lossy()], PROGRAM_TIMEOUT).unwrap_or_default();
     redact_line(line.trim().splitn(4, ' ').nth(3).unwrap_or("it left no message"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::time::UNIX_EPOCH;
+
+    use crate::host::upgrade::observer::*;
+
+    #[test]
+    fn logs_of_an_earlier_boot_give_no_restart_count() {
+        let folder = tempfile::tempdir().unwrap();
+        let write_log = |name: &str, time| {
+            File::create(folder.path().join(name))
+                .unwrap()
+                .set_modified(UNIX_EPOCH + Duration::from_secs(time))
+                .unwrap();
+        };
+        write_log("3.log", 990);
+        assert_eq!(read_restart_count(folder.path(), 1000), None);
+        write_log("4.log", 1010);
+        assert_eq!(read_restart_count(folder.path(), 1000), Some(4));
+    }
 }
