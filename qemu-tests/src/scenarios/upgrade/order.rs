@@ -36,6 +36,9 @@ fn check_lost_control_plane(cluster: &mut UpgradeCluster) -> Result<()> {
     let release = build_release(cluster.env, &describe_build(3), None)?;
     cluster.upgrade_cluster(&release, &[], 0, &[])?;
     cluster.others[0].report().wait_for_text("-3 trial: ", READY_TIMEOUT)?;
+    let reboot = cluster.spawn_at(1, &["node", "reboot", "node-1"])?;
+    // The founder's etcd and API server stop soon, and may have done so already.
+    cluster.finish(reboot, REFUSED, &["founder"])?;
     cluster.others[2].cut_power()?;
     cluster.await_rollout(&["-3 os-1 done", "the control plane node-2 is not Ready"])?;
     ensure!(!cluster.others[1].report().text().contains("-3 trial: "), "a second control plane has begun");

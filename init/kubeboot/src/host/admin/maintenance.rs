@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::host::admin::output::{AbortError, AnswerSink, write_json};
 use crate::host::admin::service::Caller;
 use crate::host::admin::upgrade;
+use crate::host::cluster_upgrade::store;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, backup, snapshots};
 use crate::host::kubernetes::maintenance;
@@ -151,8 +152,7 @@ fn maintain_node(
         return Err(refuse("an upgrade or a rollback has not ended", "wait for it, or add --force."));
     }
     let check_etcd = || match is_checked && this_node.is_control_plane() {
-        true => etcd::check_other_control_planes(root, this_node)
-            .map_err(|error| refuse(error, "repair that control plane first, or add --force.")),
+        true => check_control_plane_may_stop(root, this_node),
         false => Ok(()),
     };
     check_etcd()?;
@@ -184,6 +184,16 @@ fn maintain_node(
         NodeAction::Shutdown => maintenance::stop_machine(root, "poweroff")?,
     }
     Ok(write_json(sink, &json!({"node": this_node.node.name, "action": action}))?)
+}
+
+/// The holder of the upgrade lease may stop its etcd at any moment, although that still answers.
+fn check_control_plane_may_stop(root: &SystemRoot, this_node: &ThisNode) -> Result<(), MaintenanceError> {
+    etcd::check_other_control_planes(root, this_node)
+        .map_err(|error| refuse(error, "repair that control plane first, or add --force."))?;
+    store::find_lease_holder(root, this_node).map_or(Ok(()), |holder| {
+        let fix = "wait for that node after kubeboot upgrade pause, or add --force.";
+        Err(refuse(format!("{holder} holds the cluster's upgrade lease"), fix))
+    })
 }
 
 fn restore_snapshot(

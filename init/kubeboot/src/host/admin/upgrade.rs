@@ -209,11 +209,10 @@ pub(super) fn request_rollback(
         let reason = format!("the machine has already gone back from {} to {}", last.version, content.version);
         return Err(refuse(reason, "to condemn that release too and go back further, add --force."));
     }
-    let find_holder = || store::read_object(&this_node.api_client(root).ok()?).ok()?.state.leases.into_keys().next();
     if is_committed
         && !force
         && this_node.is_control_plane()
-        && let Some(holder) = run_with_keepalives(sink, find_holder)
+        && let Some(holder) = run_with_keepalives(sink, || store::find_lease_holder(root, this_node))
     {
         return Err(refuse(format!("{holder} holds the cluster's upgrade lease"), "add --cluster, or --force."));
     }

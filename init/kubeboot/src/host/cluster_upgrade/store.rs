@@ -61,6 +61,12 @@ pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Resul
     api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch).map(drop).context("can't report this node's release")
 }
 
+/// Names a node that holds the upgrade lease. Returns none without an API server, so that a broken cluster can be
+/// repaired.
+pub fn find_lease_holder(root: &SystemRoot, this_node: &ThisNode) -> Option<String> {
+    read_object(&this_node.api_client(root).ok()?).ok()?.state.leases.into_keys().next()
+}
+
 /// Returns whether this node has lost the lease by which its upgrade began. An admin's own upgrade needs none.
 pub fn is_lease_lost(root: &SystemRoot, this_node: &ThisNode, options: &UpgradeOptions) -> Result<bool, HostError> {
     let Some(number) = options.lease else { return Ok(false) };
