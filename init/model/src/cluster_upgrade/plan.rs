@@ -152,12 +152,27 @@ fn list_notes(rollout: &Rollout, object: &UpgradeObject, nodes: &[ClusterNode]) 
     if rollout.manifest.os_image.is_some() && list_reports(nodes).any(|(_, report)| report.version < factory) {
         notes.push(format!("On the new image, {}.", offer_factory_release(factory)));
     }
+    notes.extend(object.state.rollout.as_ref().and_then(|latest| describe_nodes_left_behind(latest, rollout, nodes)));
     let away = nodes.iter().filter(|node| node.is_control_plane && !node.is_ready);
     notes.extend(away.map(|node| format!("No node begins until the control plane {} is Ready.", node.name)));
     if object.parse_config().is_ok_and(|config| config.is_paused) {
         notes.push("No node begins until: kubeboot upgrade resume".to_owned());
     }
     notes
+}
+
+/// Only the latest rollout catches nodes up, and an OS image does not bring a release, nor a release an image.
+fn describe_nodes_left_behind(latest: &Rollout, next: &Rollout, nodes: &[ClusterNode]) -> Option<String> {
+    let is_other_kind = latest.manifest.os_image.is_some() != next.manifest.os_image.is_some();
+    let behind: Vec<_> =
+        list_reports(nodes).filter(|(_, report)| latest.find_step(report).is_some()).map(|(name, _)| name).collect();
+    (is_other_kind && !behind.is_empty()).then(|| {
+        let (version, names) = (latest.version(), behind.join(", "));
+        match latest.phase {
+            RolloutPhase::RollingBack => format!("{version} stays on {names}. Fix: run kubeboot rollback there first."),
+            _ => format!("{version} has not reached {names}, and no longer will. Fix: repeat that upgrade afterwards."),
+        }
+    })
 }
 
 fn check_state(rollout: &Rollout, object: &UpgradeObject) -> Vec<Refusal> {

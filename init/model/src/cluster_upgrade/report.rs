@@ -1,5 +1,5 @@
-//! What each node says about itself, in an annotation of its Node. A worker may lie, so its report decides only about
-//! its own turn.
+//! What each node says about itself, in an annotation of its Node. A worker may lie: it can skip its own turn, and
+//! it can hold up an upgrade.
 
 use std::net::IpAddr;
 

@@ -190,6 +190,18 @@ fn worker_that_is_off_is_caught_up_in_a_window() {
 }
 
 #[test]
+fn os_image_plan_names_nodes_that_lack_the_last_release() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.nodes[4].is_ready = false;
+    cluster.start(false);
+    cluster.run(20);
+    cluster.release.digest = Digest([3; 32]);
+    cluster.release.manifest.os_image = Some(OsImageInfo { level: 1, version: 2, ..OsImageInfo::default() });
+    let plan = cluster.start(false).render();
+    assert!(plan.contains("1.37.2-3 has not reached a4, and no longer will"), "{plan}");
+}
+
+#[test]
 fn dead_holder_keeps_the_lease_until_an_override() {
     let mut cluster = Cluster::new(SAME_MINOR);
     cluster.start(false);
