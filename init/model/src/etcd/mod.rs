@@ -105,6 +105,21 @@ pub fn remove_member(id: u64) -> EtcdRequest {
     ("/v3/cluster/member/remove", json!({"ID": id.to_string()}))
 }
 
+/// The request for a member's status, which names the leader.
+pub fn read_status() -> EtcdRequest {
+    ("/v3/maintenance/status", json!({}))
+}
+
+/// Returns the request by which a member hands its leadership over, or none if its `status` names another leader.
+/// The successor is the voter before it by name: upgrades go by name, so that one has had its turn.
+pub fn plan_leadership_transfer(status: &Value, members: &[Member]) -> Option<EtcdRequest> {
+    let own: u64 = status["header"]["member_id"].as_str().filter(|id| status["leader"] == *id)?.parse().ok()?;
+    let name = &members.iter().find(|member| member.id == own)?.name;
+    let voters = members.iter().filter(|member| member.id != own && !member.is_learner);
+    let successor = voters.max_by_key(|member| (member.name < *name, &member.name))?;
+    Some(("/v3/maintenance/transfer-leadership", json!({"targetID": successor.id.to_string()})))
+}
+
 /// A joining machine as a member of etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalMember {

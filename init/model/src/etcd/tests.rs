@@ -101,3 +101,18 @@ fn removal_that_breaks_quorum_is_rejected() {
     assert_eq!(check_removal(&[founder(), member(7, "", PEER_URL, true)], 7, &[]), Ok(()), "a learner has no vote");
     assert_eq!(check_removal(&three, 9, &[]), Ok(()), "already removed");
 }
+
+#[test]
+fn leader_hands_over_to_the_voter_before_it_by_name() {
+    let members = [(2, "b", false), (1, "a", false), (4, "d", true), (3, "c", false)]
+        .map(|(id, name, is_learner)| member(id, name, PEER_URL, is_learner));
+    let find_successor = |own: &str, leader: &str, members: &[Member]| {
+        let status = json!({"header": {"member_id": own}, "leader": leader});
+        plan_leadership_transfer(&status, members).map(|(_, body)| body["targetID"].clone())
+    };
+    for (own, successor) in [("1", "3"), ("2", "1"), ("3", "2")] {
+        assert_eq!(find_successor(own, own, &members), Some(json!(successor)));
+    }
+    assert_eq!(find_successor("1", "2", &members), None);
+    assert_eq!(find_successor("1", "1", &members[1..3]), None);
+}

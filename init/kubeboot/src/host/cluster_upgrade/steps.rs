@@ -58,6 +58,7 @@ fn refuse_step(reason: impl ToString) -> StepHindrance {
 pub fn begin_step(root: &SystemRoot, rollout: &Rollout, lease: &UpgradeLease) -> Result<(), StepHindrance> {
     let this_node = ThisNode::load(root)?;
     let lock = staging::lock_maintenance(root).map_err(StepHindrance::Waiting)?;
+    etcd::hand_over_leadership(root, &this_node);
     let result = match lease.step {
         NodeStep::Install => install_file(root, &this_node, rollout, lease),
         NodeStep::Finish => request_minor_step(root, &this_node, rollout, lease, MinorStep::Finished),

@@ -16,6 +16,7 @@ use model::kubernetes::format_endpoint;
 use model::paths;
 use model::plan::record::{ApiEndpoints, NodeIdentity};
 use serde_json::Value;
+use tracing::info;
 
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::{ApiClient, ApiError};
@@ -141,6 +142,24 @@ pub fn check_other_control_planes(root: &SystemRoot, this_node: &ThisNode) -> Re
         }
     }
     Ok(())
+}
+
+/// Lets another member lead, if this machine's does and all are healthy. An upgrade keeps processor and disk busy long
+/// before it stops etcd. A busy leader delays every write of the cluster, and an election loses some for 7 s.
+pub fn hand_over_leadership(root: &SystemRoot, this_node: &ThisNode) {
+    let transfer = || {
+        let client = EtcdClient::new(root, &format_client_url(this_node.node.address))?;
+        let status = client.send_request(etcd::read_status())?;
+        let Some(request) = etcd::plan_leadership_transfer(&status, &client.list_members()?) else { return Ok(()) };
+        check_other_control_planes(root, this_node)?;
+        client.send_request(request).map(|_| info!("another member of etcd is its leader now"))
+    };
+    // etcd tries again when it stops.
+    if this_node.is_control_plane()
+        && let Err(error) = transfer()
+    {
+        info!("etcd's leadership was not handed over: {error}");
+    }
 }
 
 /// Requests to etcd members. Tests replace it.
