@@ -75,12 +75,14 @@ impl Supervisor {
     }
 
     /// Returns false if the cluster has taken its lease back. An error names the machine that this one has to wait for.
+    /// A control plane that may go on no longer leads etcd.
     pub(super) fn may_take_turn(&self, this_node: &ThisNode, content: &SlotContent) -> Result<bool, HostError> {
         if is_lease_lost(&self.root, this_node, &content.options)? {
             return Ok(false);
         }
         if this_node.is_control_plane() && !is_forced(content) {
             etcd::check_other_control_planes(&self.root, this_node)?;
+            etcd::hand_over_leadership(&self.root, this_node);
         }
         Ok(true)
     }
@@ -360,7 +362,9 @@ impl Supervisor {
                 self.cut_off_release = (is_trial && is_cut_off).then_some(content.digest);
                 return Ok(Some(outcome));
             }
-            let state = seen.disturbance.map(|disturbance| format!("waiting, because {disturbance}")).or(problem);
+            // Checks fail in every swap while the programs start, so the text must not sound like a verdict.
+            let state =
+                seen.disturbance.map(|it| it.to_string()).or(problem).map(|it| format!("waiting, because {it}"));
             self.announce(format!("{subject}: {}", state.as_deref().unwrap_or("all health checks pass")));
             wait::sleep(CHECK_INTERVAL);
         }
@@ -373,6 +377,7 @@ impl Supervisor {
         // A new CoreDNS gets no queries before the control plane has seen that it is ready.
         let is_control_plane_starting = baseline.contains("static-pods") && !has_result("static-pods", true);
         if has_result("program/coredns", false) && has_result("api", true) && !is_control_plane_starting {
+            observer.expect_coredns_restart();
             swap::restart_old_coredns(&self.root);
         }
         let mut crashes = observer.collect_crashes();

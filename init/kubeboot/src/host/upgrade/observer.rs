@@ -151,11 +151,21 @@ impl TrialObserver {
         }
         for (program, folder) in list_log_folders(&self.root) {
             let Some(restarts) = read_restart_count(&folder, self.boot_time) else { continue };
-            let count = self.count_new_restarts(folder.display().to_string(), restarts);
+            let known = self.restarts.entry(folder.display().to_string()).or_insert(restarts);
+            let count = restarts.saturating_sub(*known);
+            *known += count;
             let message = || read_last_line(&folder.join(format!("{}.log", restarts - 1)));
             crashes.extend((count > 0).then(|| Crash { program: program.to_owned(), count, message: message() }));
         }
         crashes
+    }
+
+    /// Lets the next restart of each CoreDNS container pass, because the supervisor is about to cause it.
+    pub fn expect_coredns_restart(&mut self) {
+        for (_, folder) in list_log_folders(&self.root).into_iter().filter(|(program, _)| *program == "coredns") {
+            let restarts = read_restart_count(&folder, self.boot_time);
+            self.restarts.extend(restarts.map(|restarts| (folder.display().to_string(), restarts + 1)));
+        }
     }
 
     fn count_new_restarts(&mut self, key: String, restarts: u32) -> u32 {
