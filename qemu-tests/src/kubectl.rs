@@ -160,6 +160,17 @@ impl Kubectl {
         self.start_forward(|local| vec!["proxy".into(), format!("--port={local}")])
     }
 
+    /// Does the same as [`Kubectl::start_proxy`] through an address that no API server has in its certificate.
+    ///
+    /// # Errors
+    /// kubectl can't be started.
+    pub fn start_proxy_through(&self, url: &str) -> Result<PortForward> {
+        let kubectl = Kubectl { server_url: Some(url.to_owned()), ..self.clone() };
+        kubectl.start_forward(|local| {
+            vec!["proxy".into(), format!("--port={local}"), "--tls-server-name=kubernetes".into()]
+        })
+    }
+
     fn start_forward(&self, arguments: impl Fn(u16) -> Vec<String>) -> Result<PortForward> {
         let port = find_free_port()?;
         let mut command = self.command(&["--request-timeout=0"]);

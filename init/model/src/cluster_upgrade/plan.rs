@@ -243,9 +243,9 @@ impl PlannedStep {
             (false, false) => "restarts containerd, kubelet, network",
         };
         let pods = match &self.moving_pods {
-            Some(pods) if pods.is_empty() => "none to move".to_owned(),
-            Some(pods) => format!("move: {}", pods.join(", ")),
-            None if self.drains => "move".to_owned(),
+            Some(pods) if pods.is_empty() => "none to evict".to_owned(),
+            Some(pods) => format!("evicted: {}", pods.join(", ")),
+            None if self.drains => "evicted".to_owned(),
             None if self.reboots => "stop with the machine".to_owned(),
             None => "keep running".to_owned(),
         };

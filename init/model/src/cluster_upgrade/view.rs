@@ -145,7 +145,7 @@ fn describe_rollout(rollout: &Rollout, object: &UpgradeObject) -> String {
             let time = object.parse_config().ok().and_then(|config| rollout.find_finish_time(&config));
             format!(
                 "is not finished{}: the cluster behaves as {}. Next: {}",
-                time.map(|time| format!(" before {}", format_time(time))).unwrap_or_default(),
+                time.map(|time| format!(", and finishes by itself after {}", format_time(time))).unwrap_or_default(),
                 previous.format_minor(),
                 crate::upgrade::rules::UNFINISHED_MINOR_FIX
             )

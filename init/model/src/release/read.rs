@@ -51,7 +51,7 @@ pub enum ReleaseReadError {
     OtherRelease { expected: Digest, found: Digest },
 }
 
-/// Limits what a machine reads and stores of a file from outside.
+/// Limits what a machine reads and stores of a file from outside. An OS image of twice today's size must fit.
 pub const MAX_RELEASE_LENGTH: u64 = 1 << 30;
 /// The manifest, the signature and the trailer together are no longer than this.
 const MAX_ENVELOPE_LENGTH: u64 =

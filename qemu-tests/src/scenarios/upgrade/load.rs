@@ -1,105 +1,134 @@
-//! The load during the upgrade of three control planes: a pod writes objects through a worker's balancer, and the test
-//! counts the API servers that are away.
+//! The load during the upgrade of three control planes: a client writes objects through a worker's balancer, and the
+//! test counts the API servers that are away.
+//!
+//! The client is kubectl's proxy on the host, which keeps its connection as Kubernetes' own clients do. A client inside
+//! a machine would mostly measure how long it waits for the processor that the machines share.
 
 use std::net::TcpStream;
 use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
+use model::kubernetes::kubeconfig::BALANCER_URL;
 use serde_json::json;
 
+use crate::kubectl::PortForward;
 use crate::machine::network::TestNetwork;
 use crate::oci::BUSYBOX_IMAGE;
-use crate::scenario::READY_TIMEOUT;
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
-use crate::wait::POLL_INTERVAL;
+use crate::wait::{POLL_INTERVAL, PollOutcome, await_condition};
 
-/// Logs the time, the object's number, and how many attempts failed. Status 409 means that the first one had arrived.
-const WRITER_SCRIPT: &str = r#"
-post() {
-  read -r token </var/run/secrets/kubernetes.io/serviceaccount/token
-  wget -q -T 20 --no-check-certificate -O /dev/null --header "Authorization: Bearer $token" \
-    --header 'Content-Type: application/json' --post-data '{"metadata":{"name":"w-'$n'"},"data":{"n":"'$n'"}}' \
-    $0/api/v1/namespaces/default/configmaps 2>/dev/shm/error || grep -q ' 409 ' /dev/shm/error
-}
-n=0
-until post; do sleep 1; done
-while n=$((n + 1)); do
-  if post; then failed=0; elif post; then failed=1; else failed="2 $(head -n 1 /dev/shm/error)"; fi
-  read now rest </proc/uptime; echo $now $n $failed; sleep 0.5
-done"#;
+/// The port on which a pod of the worker passes connections on to the balancer.
+const RELAY_PORT: u16 = 7446;
+const WRITE_PAUSE: Duration = Duration::from_millis(250);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct ApiLoad {
+    writer: RepeatedTask<Write>,
+    /// Counts the API servers that are away.
+    monitor: RepeatedTask<usize>,
+}
+
+struct Write {
+    number: usize,
+    end: Instant,
+    /// Why attempts failed. There are at most two.
+    errors: Vec<String>,
+}
+
+/// A thread that repeats a task, and ends when this value is stopped or dropped.
+struct RepeatedTask<T> {
     stop: Sender<()>,
-    /// Returns the most API servers that were away at once.
-    monitor: JoinHandle<usize>,
+    thread: JoinHandle<Vec<T>>,
+}
+
+impl<T: Send + 'static> RepeatedTask<T> {
+    /// `task` gets the number of its run, from 1.
+    fn start(pause: Duration, task: impl FnMut(usize) -> T + Send + 'static) -> Self {
+        let (stop, stopped) = std::sync::mpsc::channel();
+        let is_running = move |_: &usize| stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout);
+        RepeatedTask { stop, thread: std::thread::spawn(|| (1..).take_while(is_running).map(task).collect()) }
+    }
+
+    fn stop(self) -> Result<Vec<T>> {
+        drop(self.stop);
+        self.thread.join().map_err(|_| anyhow!("a thread of the load has panicked"))
+    }
 }
 
 impl ApiLoad {
-    /// The writer belongs to a DaemonSet, so that no drain ends it.
     pub(super) fn start(cluster: &UpgradeCluster) -> Result<Self> {
-        let kubectl = &cluster.kubectl;
-        kubectl.run(&[
-            "create",
-            "rolebinding",
-            "writer",
-            "--clusterrole=edit",
-            "--serviceaccount=kube-system:default",
-        ])?;
-        let command = ["sh", "-c", WRITER_SCRIPT, model::kubernetes::kubeconfig::BALANCER_URL];
-        let pod = json!({
-            "hostNetwork": true,
-            "nodeSelector": {"kubernetes.io/hostname": cluster.spec.name},
-            "containers": [{"name": "main", "image": BUSYBOX_IMAGE, "imagePullPolicy": "Never", "command": command}],
-        });
-        let labels = json!({"app": "writer"});
-        let writer = json!({
-            "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "writer", "namespace": "kube-system"},
-            "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
-        });
-        kubectl.apply(&writer.to_string())?;
-        read_log(cluster)?;
-        let (stop, stopped) = std::sync::mpsc::channel();
-        let count_away =
-            || (0..3).filter(|index| TcpStream::connect((TestNetwork::machine_address(*index), 6443)).is_err()).count();
-        let is_running = move || stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout);
-        let monitor = move || std::iter::from_fn(|| is_running().then(count_away)).max().unwrap_or_default();
-        Ok(ApiLoad { stop, monitor: cluster.env.network.run_inside(|| std::thread::spawn(monitor))? })
+        start_relay(cluster)?;
+        let relay = format!("https://{}:{RELAY_PORT}", TestNetwork::machine_address(cluster.spec.network_index));
+        let proxy = cluster.kubectl.start_proxy_through(&relay)?;
+        await_condition("a first write through the balancer", || {
+            PollOutcome::from_result(create_config_map(&proxy, 0))
+        })?;
+        let write = move |number| {
+            let errors =
+                (0..2).map_while(|_| Some(format!("{:#}", create_config_map(&proxy, number).err()?))).collect();
+            Write { number, end: Instant::now(), errors }
+        };
+        let is_away = |index: &u8| TcpStream::connect((TestNetwork::machine_address(*index), 6443)).is_err();
+        let start_monitor = || RepeatedTask::start(POLL_INTERVAL, move |_| (0..3).filter(is_away).count());
+        let monitor = cluster.env.network.run_inside(start_monitor)?;
+        Ok(ApiLoad { writer: RepeatedTask::start(WRITE_PAUSE, write), monitor })
     }
 
     /// Checks that every object is as it was written, and that no write failed twice.
     pub(super) fn check(self, cluster: &UpgradeCluster) -> Result<()> {
-        drop(self.stop);
-        let (away, log) = (self.monitor.join().unwrap_or(usize::MAX), read_log(cluster)?);
-        std::fs::write(cluster.env.folder.join("writer.log"), &log)?;
-        let writes: Vec<Vec<_>> = log.lines().map(|line| line.split(' ').collect()).collect();
-        let times = writes.iter().map(|write| write[0].parse()).collect::<Result<Vec<f64>, _>>()?;
-        let mut gaps: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        gaps.sort_by(f64::total_cmp);
-        let [median, high, longest] = [50, 99, 100].map(|percent| gaps[(gaps.len() - 1) * percent / 100]);
-        let (failed, written): (Vec<_>, Vec<_>) = writes.iter().partition(|write| write[2] == "2");
-        let retried = written.iter().filter(|write| write[2] == "1").count();
-        println!(
-            "       {} writes, {retried} retried, {} failed; gaps: median {median:.1} s, 99 % {high:.1} s, \
-             longest {longest:.1} s",
-            writes.len(),
-            failed.len()
-        );
-        let stored = cluster.query(&[
-            "get",
-            "configmaps",
-            "-o",
-            "jsonpath={range .items[*]}<{.metadata.name}={.data.n}>{end}",
-        ])?;
-        let lost = written.iter().find(|write| !stored.contains(&format!("<w-{0}={0}>", write[1])));
+        let (writes, away) = (self.writer.stop()?, self.monitor.stop()?.into_iter().max());
+        ensure!(writes.len() > 1, "nothing was written");
+        let describe = |write: &Write| {
+            format!("{:.2} s: w-{} {:?}\n", (write.end - writes[0].end).as_secs_f64(), write.number, write.errors)
+        };
+        std::fs::write(cluster.env.folder.join("writer.log"), writes.iter().map(describe).collect::<String>())?;
+        print_figures(&writes);
+        let query = "jsonpath={range .items[*]}<{.metadata.name}={.data.n}>{end}";
+        let stored = cluster.query(&["get", "configmaps", "-o", query])?;
+        let failed: String = writes.iter().filter(|write| write.errors.len() == 2).map(describe).collect();
+        ensure!(failed.is_empty(), "writes failed twice:\n{failed}");
+        let lost = writes.iter().find(|write| !stored.contains(&format!("<w-{0}={0}>", write.number))).map(describe);
         ensure!(lost.is_none(), "an object is lost or changed: {lost:?}");
-        ensure!(away == 1, "expected one API server away at a time, found {away}");
-        ensure!(failed.is_empty(), "writes failed twice: {failed:?}");
+        ensure!(away == Some(1), "expected one API server away at a time, found {away:?}");
         Ok(())
     }
 }
 
-fn read_log(cluster: &UpgradeCluster) -> Result<String> {
-    let logs = ["logs", "--namespace=kube-system", "daemonset/writer"];
-    cluster.kubectl.wait_for_output("the first writes", READY_TIMEOUT, &logs, |log| log.lines().count() > 2)
+/// The balancer listens only on the worker's loopback address. The relay belongs to a DaemonSet, so no drain ends it.
+fn start_relay(cluster: &UpgradeCluster) -> Result<()> {
+    let balancer = BALANCER_URL.trim_start_matches("https://").replace(':', " ");
+    let command = ["sh", "-c", &format!("exec nc -ll -p {RELAY_PORT} -e nc {balancer}")];
+    let pod = json!({
+        "hostNetwork": true,
+        "nodeSelector": {"kubernetes.io/hostname": cluster.spec.name},
+        "terminationGracePeriodSeconds": 1,
+        "containers": [{"name": "main", "image": BUSYBOX_IMAGE, "imagePullPolicy": "Never", "command": command}],
+    });
+    let labels = json!({"app": "relay"});
+    let relay = json!({
+        "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "relay", "namespace": "kube-system"},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
+    });
+    cluster.kubectl.apply(&relay.to_string())
+}
+
+/// Status 409 is a success too: it means that an earlier attempt had arrived.
+fn create_config_map(proxy: &PortForward, number: usize) -> Result<()> {
+    let object = json!({"metadata": {"name": format!("w-{number}")}, "data": {"n": number.to_string()}});
+    let created = proxy.create_object("/api/v1/namespaces/default/configmaps", &object, WRITE_TIMEOUT);
+    created.or_else(|error| if format!("{error:#}").contains("error: 409") { Ok(()) } else { Err(error) })
+}
+
+fn print_figures(writes: &[Write]) {
+    let mut gaps: Vec<_> = writes.windows(2).map(|pair| (pair[1].end - pair[0].end).as_secs_f64()).collect();
+    gaps.sort_by(f64::total_cmp);
+    let [median, high, longest] = [50, 99, 100].map(|percent| gaps[(gaps.len() - 1) * percent / 100]);
+    let [retried, failed] = [1, 2].map(|count| writes.iter().filter(|write| write.errors.len() == count).count());
+    println!(
+        "       {} writes, {retried} retried, {failed} failed; gaps: median {median:.1} s, 99 % {high:.1} s, \
+         longest {longest:.1} s",
+        writes.len()
+    );
 }

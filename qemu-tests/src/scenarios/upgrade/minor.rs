@@ -5,8 +5,8 @@ use image_builder::release::ReleaseInputs;
 use model::token::NodeRole;
 use serde_json::Value;
 
-use crate::machine::{Machine, report_channel};
-use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, check_contains};
+use crate::machine::Machine;
+use crate::scenario::{OUTPUT_TIMEOUT, STOP_TIMEOUT, TestEnvironment};
 use crate::scenarios::join::build_joining_spec;
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster, await_healthy, check_order};
 use crate::scenarios::upgrade::load::ApiLoad;
@@ -46,7 +46,7 @@ pub(super) fn check_snapshot(env: &mut TestEnvironment) -> Result<()> {
     // No API that Kubernetes really removes is served by default.
     let inputs = ReleaseInputs { removed_apis: vec!["apps/v1".to_owned()], ..describe_build(2) };
     let release = build_release(cluster.env, &inputs, None)?;
-    let plan = ["upgrade-kubelet", "move: kube-system/coredns", "removed-api", "deployments kube-system/coredns"];
+    let plan = ["upgrade-kubelet", "evicted: kube-system/coredns", "removed-api", "deployments kube-system/coredns"];
     cluster.upgrade_cluster(&release, &["--plan"], REFUSED, &plan)?;
     let release = build_release(cluster.env, &describe_build(2), None)?;
     cluster.run(&["upgrade", &release], REFUSED, &["kubernetes-minor", "--cluster"])?;
@@ -88,10 +88,9 @@ fn check_joining_machines(cluster: &mut UpgradeCluster, index: u8) -> Result<Box
     let (env, images) = (&mut *cluster.env, &cluster.spec.volumes[0]);
     let early =
         env.start_joining_release(build_joining_spec(env, NodeRole::Worker, "early", index, &cluster.tokens, images)?)?;
-    check_contains(
-        &report_channel::await_boot_error(early.report(), READY_TIMEOUT)?,
-        &["the cluster runs 1.36.", "finish"],
-    )?;
+    for text in ["Unable to join: this machine has release 1.37.", "the cluster runs 1.36.", "finish that upgrade"] {
+        early.report().wait_for_text(text, OUTPUT_TIMEOUT)?;
+    }
     drop(early);
     let spec = build_joining_spec(env, NodeRole::Worker, &format!("node-{index}"), index, &cluster.tokens, images)?;
     let worker = env.start_machine(spec)?;
@@ -110,7 +109,7 @@ fn check_versions(cluster: &UpgradeCluster, api: &str, kubelet: &str) -> Result<
 
 /// Describes a Secret and the add-ons, so that even a change which was undone shows.
 fn describe_objects(cluster: &UpgradeCluster) -> Result<String> {
-    let objects = ["deployment/coredns", "daemonset/writer", "validatingadmissionpolicy/kubeboot-node-networks"];
+    let objects = ["deployment/coredns", "daemonset/relay", "validatingadmissionpolicy/kubeboot-node-networks"];
     let query = "jsonpath={range .items[*]}{.metadata.uid} {.metadata.generation} {end}";
     let add_ons = cluster.query(&[&["get", "--namespace=kube-system", "-o", query], &objects[..]].concat())?;
     Ok(add_ons + &cluster.query(&["get", "secret", "kept", "-o", "yaml"])?)

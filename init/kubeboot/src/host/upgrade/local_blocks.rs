@@ -1,4 +1,4 @@
-//! Finds the blocks of a new release in the files that this machine has, so that only missing blocks are fetched. All
+//! Reuses the blocks of a new release that files on this machine have, so that only missing blocks are fetched. All
 //! releases hash with the same salt and align their programs to blocks, so their hash trees are the index. No
 //! delta format is needed.
 
