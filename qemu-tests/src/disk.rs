@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use image_builder::cache::hash_file;
+use image_builder::cache::{Cache, hash_file};
 use image_builder::command::{capture_output, run_command};
+use image_builder::tools_tree::ToolsTree;
 use nix::sys::statvfs::statvfs;
 use serde_json::Value;
 
@@ -243,8 +244,15 @@ pub fn measure_space_after_var(disk: &Path) -> Result<u64> {
     Ok(length.saturating_sub(start + size) >> 20)
 }
 
+/// Runs a program of mtools on a disk's ESP, and returns its output.
+pub(crate) fn run_on_esp(disk: &Path, program: &str, arguments: &[&str]) -> Result<String> {
+    let esp = format!("{}@@{}", disk.display(), find_partition(disk, "esp")?.0);
+    let mut command = ToolsTree::ensure(&Cache::open()?)?.command(program);
+    capture_output(command.args(["-i", &esp]).args(arguments), &format!("run {program} on the ESP"))
+}
+
 /// Returns the first byte and the length in bytes of the partition with this GPT label.
-pub(crate) fn find_partition(disk: &Path, label: &str) -> Result<(u64, u64)> {
+fn find_partition(disk: &Path, label: &str) -> Result<(u64, u64)> {
     let table = capture_output(Command::new("sfdisk").arg("--json").arg(disk), "read the partition table")?;
     let table: Value = serde_json::from_str(&table).context("the output of sfdisk is no JSON")?;
     let partitions = table["partitiontable"]["partitions"].as_array().cloned().unwrap_or_default();

@@ -80,6 +80,7 @@ impl Backend for QemuBackend {
                 initrd: self.image.initrd(),
                 command_line: self.image.command_line()?,
             },
+            StartMethod::BootEntry => bail!("{} needs user-mode Linux. Fix: leave --backend out", spec.name),
         };
         let (index, mut kernel_parameters) = (spec.network_index, spec.kernel_parameters.clone());
         let is_on_test_network = index > 0 && spec.start_method == StartMethod::Firmware;

@@ -228,7 +228,7 @@ impl<'a> TestEnvironment<'a> {
     /// The backend can't start it.
     pub fn start_machine(&mut self, spec: MachineSpec) -> Result<Box<dyn Machine>> {
         let mut backends = [self.backend].into_iter().chain(self.lab.backends.iter().map(|backend| &**backend));
-        let backend = backends.find(|backend| backend.has_firmware() || spec.start_method == StartMethod::Kernel);
+        let backend = backends.find(|backend| backend.has_firmware() || spec.start_method != StartMethod::Firmware);
         let backend = backend.context("no allowed backend has firmware")?;
         self.start_machine_on(backend, spec)
     }

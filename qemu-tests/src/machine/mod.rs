@@ -18,6 +18,8 @@ pub enum StartMethod {
     Firmware,
     /// The backend itself loads the image's kernel and initrd.
     Kernel,
+    /// User-mode Linux starts the boot entry that systemd-boot would choose, with its own kernel.
+    BootEntry,
 }
 
 /// Configuration of a machine. It applies to one power-on; only the disk persists.

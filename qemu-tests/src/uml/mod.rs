@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
+use boot_loader::LoadedEntry;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use processor::ReservedProcessor;
@@ -20,6 +21,7 @@ use crate::machine::{ApiEndpoint, Backend, Machine, MachineSpec, StartMethod};
 use crate::transcript::Transcript;
 use crate::wait::{PollOutcome, wait_until};
 
+mod boot_loader;
 pub mod kernel;
 pub mod mconsole;
 pub mod processor;
@@ -63,6 +65,12 @@ impl Backend for Uml {
     }
 
     fn start_machine(&self, spec: &MachineSpec, network: &TestNetwork) -> Result<Box<dyn Machine>> {
+        if spec.start_method == StartMethod::BootEntry {
+            let LoadedEntry { initrd, cmdline, credentials } = boot_loader::load_boot_entry(&spec.disk)?;
+            let credentials = [spec.credentials.clone(), credentials].concat();
+            let spec = MachineSpec { start_method: StartMethod::Kernel, credentials, ..spec.clone() };
+            return Uml { kernel: self.kernel.clone(), initrd, cmdline }.start_machine(&spec, network);
+        }
         ensure!(
             spec.start_method == StartMethod::Kernel,
             "user-mode Linux has no firmware to start {} from",

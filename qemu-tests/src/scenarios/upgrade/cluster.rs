@@ -13,7 +13,7 @@ use model::upgrade::status::ReleaseStatus;
 use serde_json::json;
 
 use crate::kubectl::Kubectl;
-use crate::machine::{Machine, MachineSpec, report_channel};
+use crate::machine::{Machine, MachineSpec, StartMethod, report_channel};
 use crate::oci::BUSYBOX_IMAGE;
 use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, await_ready_event, check_contains};
 use crate::scenarios::admin::{AdminClient, create_ssh_key, read_public_key};
@@ -133,7 +133,8 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     pub(super) fn finish(&mut self, mut command: RunningCommand, code: i32, expected: &[&str]) -> Result<String> {
         let read_output = || fs::read_to_string(&command.log).unwrap_or_default();
         let status = wait_until("kubeboot to end", command.timeout, Duration::from_millis(100), || {
-            match self.restart_if_stopped().and_then(|()| Ok(command.child.try_wait()?)) {
+            let restarted = self.restart_if_stopped().and_then(|()| self.restart_other_machines());
+            match restarted.and_then(|()| Ok(command.child.try_wait()?)) {
                 Ok(Some(status)) => PollOutcome::Met(status),
                 Ok(None) => PollOutcome::Pending(read_output()),
                 Err(error) => PollOutcome::Impossible(format!("{error:#}")),
@@ -163,6 +164,16 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     pub(super) fn restart_if_stopped(&mut self) -> Result<()> {
         if !self.machine.is_running()? {
             self.machine = self.env.start_machine(self.spec.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Only machines with a boot loader reboot for an OS image. The others stay off if the test has cut their power.
+    fn restart_other_machines(&mut self) -> Result<()> {
+        for (machine, spec) in self.others.iter_mut().zip(&self.other_specs) {
+            if spec.start_method == StartMethod::BootEntry && !machine.is_running()? {
+                *machine = self.env.start_machine(spec.clone())?;
+            }
         }
         Ok(())
     }
@@ -198,8 +209,11 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
 
     /// Waits until the founder's `upgrade status` has all these texts, however many spaces its table puts between
     /// words.
-    pub(super) fn await_rollout(&self, expected: &[&str]) -> Result<String> {
+    pub(super) fn await_rollout(&mut self, expected: &[&str]) -> Result<String> {
         wait_until("the cluster's upgrade", READY_TIMEOUT, POLL_INTERVAL, || {
+            if let Err(error) = self.restart_other_machines() {
+                return PollOutcome::Impossible(format!("{error:#}"));
+            }
             PollOutcome::from_result(self.client.run_ok(&self.key, &["upgrade", "status"]).and_then(|text| {
                 let text = text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
                 check_contains(&text, expected).map(|()| text)

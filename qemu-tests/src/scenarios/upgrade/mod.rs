@@ -130,6 +130,7 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         minor::check_snapshot,
     ),
+    define_rollouts("OS image: five machines take one in order under load", 5, os_image::check_five_machines),
     define_rollouts(
         "OS image: a worker takes one and rolls back; a torn kernel, a panic, a hang or no vxlan do no harm",
         2,

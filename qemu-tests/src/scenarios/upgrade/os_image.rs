@@ -1,16 +1,18 @@
-//! A worker with firmware and systemd-boot takes OS images. An emulated machine needs ten minutes to receive and write
-//! one, so the same disk runs in user-mode Linux wherever the firmware has no part.
+//! Machines take OS images: five in order, and one with firmware and systemd-boot. An emulated machine needs ten
+//! minutes to receive and write an image, so its disk runs in user-mode Linux wherever the firmware has no part.
 
+use crate::disk::run_on_esp;
 use crate::machine::StartMethod;
 use crate::scenario::{READY_TIMEOUT, TestEnvironment, check_contains};
-use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
+use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster, check_order};
 use crate::scenarios::upgrade::join_failures;
+use crate::scenarios::upgrade::load::ApiLoad;
+use crate::scenarios::upgrade::order::{CONTROL_PLANES, JOINING_ROLES, WORKERS};
 use crate::scenarios::upgrade::test_releases::describe_build;
 use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, wait_until};
 use anyhow::Result;
 use base64::Engine as _;
 use image_builder::cache::Cache;
-use image_builder::command::capture_output;
 use image_builder::image::{ImageOptions, build_image_with_release};
 use image_builder::progress::Progress;
 use image_builder::release::pack_os_image;
@@ -29,8 +31,29 @@ fn build_os_image(env: &TestEnvironment, parameters: &[&str]) -> Result<String> 
     Ok(path.display().to_string())
 }
 
+pub(super) fn check_five_machines(env: &mut TestEnvironment) -> Result<()> {
+    let image = build_os_image(env, &[])?;
+    let cluster = &mut UpgradeCluster::start_with(env, &JOINING_ROLES, |it| it.start_method = StartMethod::BootEntry)?;
+    let load = ApiLoad::start(cluster)?;
+    let command = cluster.spawn_at(0, &[&["upgrade", &image, "--cluster", "--wait"], &QUICK_TRIAL[..]].concat())?;
+    // The writes go through the last worker, so they end before its reboot.
+    for node in [CONTROL_PLANES, &WORKERS[..1]].concat() {
+        cluster.await_rollout(&[&format!("{node}: install begins")])?;
+    }
+    let writes = load.check(cluster);
+    let output = cluster.finish(command, 0, &["has ended"])?;
+    let order = check_order(&output, &[(CONTROL_PLANES, "install"), (WORKERS, "install")]);
+    // The image's own release is 1.37.2-9.
+    cluster.await_rollout(&["founder control-plane 1.37.2-1 os-2 done", "node-4 worker 1.37.2-1 os-2 done"])?;
+    let cordons = ["get", "nodes", "--field-selector=spec.unschedulable=true", "-o", "name"];
+    cluster.kubectl.wait_for_output("no node to be cordoned", CONDITION_TIMEOUT, &cordons, str::is_empty)?;
+    join_failures(vec![order, writes])
+}
+
 pub(super) fn check_images(env: &mut TestEnvironment) -> Result<()> {
-    let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
+    let cluster = &mut UpgradeCluster::start_with(env, &[NodeRole::Worker], |spec| {
+        spec.start_method = if spec.network_index == 0 { StartMethod::Kernel } else { StartMethod::BootEntry };
+    })?;
     // QEMU can't share the founder's volume, whose images the worker has by now.
     cluster.run_script("true")?;
     cluster.spec.volumes.clear();
@@ -54,12 +77,15 @@ fn check_good_image(cluster: &mut UpgradeCluster) -> Result<()> {
     check_contains(&write_image(cluster, &image)?, &["founder is passed over: boot-loader", "1.37.2-9 afterwards"])?;
     let torn = cluster.env.folder.join("torn.efi");
     std::fs::write(&torn, b"MZ")?;
-    run_on_esp(cluster, "mcopy", &["-o", &torn.to_string_lossy(), "::EFI/Linux/kubeboot_2+3-0.efi"])?;
+    run_on_esp(&cluster.spec.disk, "mcopy", &["-o", &torn.to_string_lossy(), "::EFI/Linux/kubeboot_2+3-0.efi"])?;
     for report in ["is not the signed one", "os-2 next-boot", "os-2 committed"] {
         boot_by_firmware_until(cluster, report)?;
     }
     cluster.await_rollout(&["node-1 worker 1.37.2-1 os-2 done", "has ended"])?;
-    check_contains(&run_on_esp(cluster, "mdir", &["-b", "::EFI/Linux"])?, &["kubeboot_1.efi", "kubeboot_2.efi"])?;
+    check_contains(
+        &run_on_esp(&cluster.spec.disk, "mdir", &["-b", "::EFI/Linux"])?,
+        &["kubeboot_1.efi", "kubeboot_2.efi"],
+    )?;
     cluster.await_cordon(false)?;
     cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["node-1: roll-back is done"])?;
     cluster.await_rollout(&["node-1 worker 1.37.2-1 os-1 done"])?;
@@ -81,12 +107,6 @@ fn check_broken_image(cluster: &mut UpgradeCluster, parameters: &[&str], verdict
 
 /// Upgrades the worker in user-mode Linux, up to its reboot. Returns the plan.
 fn write_image(cluster: &mut UpgradeCluster, image: &str) -> Result<String> {
-    let variable = "/sys/firmware/efi/efivars/LoaderEntrySelected-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
-    cluster
-        .run_script(&format!("systemd-run --wait sh -c 'mount -t tmpfs none /sys/firmware; mkdir -p {variable}'"))?;
-    let query = ["get", "node", "node-1", "-o", "jsonpath={.metadata.annotations}"];
-    let has_boot_loader = |text: &str| text.contains(r#"has_boot_loader\":true"#);
-    cluster.kubectl.wait_for_output("the worker's report", CONDITION_TIMEOUT, &query, has_boot_loader)?;
     let plan = cluster.upgrade_cluster(image, &[], 0, &["reboots"])?;
     cluster.machine.wait_until_stopped(READY_TIMEOUT).map(|()| plan)
 }
@@ -106,16 +126,7 @@ fn boot_by_firmware_until(cluster: &mut UpgradeCluster, text: &str) -> Result<()
 
 fn leave_firmware(cluster: &mut UpgradeCluster) -> Result<()> {
     cluster.machine.cut_power()?;
-    cluster.spec.start_method = StartMethod::Kernel;
+    cluster.spec.start_method = StartMethod::BootEntry;
     cluster.await_status("the worker to settle", ReleaseStatus::is_settled)?;
     cluster.measure_boot().map(drop)
-}
-
-/// Runs a program of mtools on the worker's ESP.
-fn run_on_esp(cluster: &UpgradeCluster, program: &str, arguments: &[&str]) -> Result<String> {
-    let esp = format!("{}@@{}", cluster.spec.disk.display(), crate::disk::find_partition(&cluster.spec.disk, "esp")?.0);
-    capture_output(
-        ToolsTree::ensure(&Cache::open()?)?.command(program).args(["-i", &esp]).args(arguments),
-        "use the ESP",
-    )
 }
