@@ -148,9 +148,11 @@ fn external_machines_reach_pods_only_where_allowed() {
     neighbour.run_ip("link add tunnel type vxlan id 1 dstport 8472 remote 192.0.2.10");
     neighbour.run_ip("link set tunnel mtu 1400 up");
     neighbour.run_ip("neighbour replace 10.244.0.0 lladdr 02:6b:0a:f4:00:00 dev tunnel nud permanent");
-    neighbour.run_ip("route replace 10.244.0.5 via 10.244.0.0 dev tunnel onlink src 192.0.2.1");
+    for address in ["10.244.0.5", "10.96.0.9"] {
+        neighbour.run_ip(&format!("route replace {address} via 10.244.0.0 dev tunnel onlink src 192.0.2.1"));
+    }
     node.load_rules("delete table inet kubeboot\n");
-    assert!(neighbour.can_reach(POD_ADDRESS), "without the rules");
+    assert_eq!(reached(), [true; 3], "by VXLAN, without the rules");
     node.load_rules(&render_rules(network(NetworkBackend::Vxlan, &[])));
-    assert!(!neighbour.can_reach(POD_ADDRESS), "by VXLAN");
+    assert_eq!(reached(), [false, false, true], "by VXLAN");
 }

@@ -91,10 +91,11 @@ fn render_external_traffic_chain(context: &RenderContext<'_>) -> String {
     let (pods, services) = (cluster.pod_cidr, cluster.service_cidr);
     let family = nftables_family(pods.address);
     let mut rules = "    ct state established,related accept\n".to_owned();
-    // Anybody can send packets to the VXLAN port. Nodes send only packets with pod addresses through the tunnel, so
-    // an outside sender never receives a reply.
+    // Anybody can send packets to the VXLAN port. Nodes send only packets from and to pod addresses through the
+    // tunnel, so an outside sender never receives a reply.
     for tunnel in ["flannel.*", "flannel-v6.*"] {
         let _ = writeln!(rules, "    iifname \"{tunnel}\" {family} saddr != {pods} {family} daddr {pods} counter drop");
+        let _ = writeln!(rules, "    iifname \"{tunnel}\" {family} daddr {services} counter drop");
     }
     for interface in ["lo"].iter().chain(&POD_INTERFACES) {
         let _ = writeln!(rules, "    iifname \"{interface}\" accept");
