@@ -18,7 +18,7 @@ import (
 type claim struct {
 	block     netip.Prefix
 	created   time.Time
-	publicKey string // WireGuard's
+	publicKey string // WireGuard's, decoded
 	lease     lease.Lease
 }
 
@@ -141,11 +141,12 @@ func readClaim(node *corev1.Node) (claim, error) {
 		return claim{}, fmt.Errorf("its public address: %w", err)
 	}
 	if found.lease.Attrs.BackendType == "wireguard" {
-		var key struct{ PublicKey string }
-		if err := json.Unmarshal([]byte(data), &key); err != nil || key.PublicKey == "" {
+		// As bytes, the key is decoded from base64, in which one key has several spellings.
+		var key struct{ PublicKey []byte }
+		if err := json.Unmarshal([]byte(data), &key); err != nil || len(key.PublicKey) == 0 {
 			return claim{}, fmt.Errorf("it has no WireGuard key (%v)", err)
 		}
-		found.publicKey = key.PublicKey
+		found.publicKey = string(key.PublicKey)
 	}
 	return found, nil
 }

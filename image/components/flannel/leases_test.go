@@ -109,9 +109,10 @@ func TestAnotherNodesWireGuardKeyIsNotTaken(t *testing.T) {
 	peer := func(name, block, key string, created int) *corev1.Node {
 		return node(name, block, "wireguard", fmt.Sprintf(`{"PublicKey":%q,"Port":51820}`, key), "192.0.2.11", created)
 	}
-	expect(t, "good", leases.update(peer("good", "10.244.1.0/24", "one", 1)), "+10.244.1.0/24 via 192.0.2.11")
-	expect(t, "evil", leases.update(peer("evil", "10.244.2.0/24", "one", 9)), "")
-	expect(t, "with its own", leases.update(peer("evil", "10.244.2.0/24", "two", 9)), "+10.244.2.0/24 via 192.0.2.11")
+	expect(t, "good", leases.update(peer("good", "10.244.1.0/24", "b25l", 1)), "+10.244.1.0/24 via 192.0.2.11")
+	expect(t, "evil", leases.update(peer("evil", "10.244.2.0/24", "b25l", 9)), "")
+	expect(t, "spelt otherwise", leases.update(peer("evil", "10.244.2.0/24", "b25l\n", 9)), "")
+	expect(t, "with its own", leases.update(peer("evil", "10.244.2.0/24", "dHdv", 9)), "+10.244.2.0/24 via 192.0.2.11")
 	expect(t, "without one", leases.update(peer("evil", "10.244.2.0/24", "", 9)), "-10.244.2.0/24 via 192.0.2.11")
 }
 
