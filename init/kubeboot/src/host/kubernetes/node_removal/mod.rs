@@ -142,15 +142,7 @@ impl ClusterNodeRemoval {
             // `run_step` handles this step, because it may take long.
             RemovalStep::Drain => Ok(()),
             RemovalStep::RevokeWorker | RemovalStep::RevokeControlPlane => match &self.facts.record {
-                Some(record) => {
-                    revoke_access(&self.api, &self.store, record)?;
-                    match record.role {
-                        NodeRole::Worker => await_rejection(&self.api_server_clients()?, record, REJECTION_TIMEOUT),
-                        // A control plane has the certificate authorities' keys, and its own API server may answer
-                        // anything.
-                        NodeRole::ControlPlane => Ok(()),
-                    }
-                }
+                Some(record) => revoke_access(&self.api, &self.store, record, || self.api_server_clients()),
                 None => Ok(()),
             },
             RemovalStep::RemoveEtcdMember { id } => {
@@ -191,10 +183,20 @@ impl NodeRemoval for ClusterNodeRemoval {
     }
 }
 
-/// Records permanently that a machine was removed, for enrolment and for the API servers.
-fn revoke_access(api: &ApiClient, store: &EnrolmentStore, node: &NodeRecord) -> Result<(), HostError> {
+/// Records permanently that a machine was removed, for enrolment and for the API servers. Returns when they reject it.
+fn revoke_access(
+    api: &ApiClient,
+    store: &EnrolmentStore,
+    node: &NodeRecord,
+    connect_to_servers: impl FnOnce() -> Result<Vec<ApiClient>, ApiError>,
+) -> Result<(), HostError> {
     store.record_removal(node, clock::unix_seconds())?;
-    reconcile::deny_removed_nodes(api, clock::unix_seconds()).map_err(HostError::from)
+    reconcile::deny_removed_nodes(api, clock::unix_seconds())?;
+    match node.role {
+        NodeRole::Worker => await_rejection(&connect_to_servers()?, node, REJECTION_TIMEOUT),
+        // A control plane has the certificate authorities' keys, and its own API server may answer anything.
+        NodeRole::ControlPlane => Ok(()),
+    }
 }
 
 /// Waits until no API server lets the removed machine create its Node again. If the Node were deleted earlier,

@@ -68,8 +68,7 @@ fn removed_worker_gets_neither_its_node_nor_its_name_back() {
             });
         }
         let removal = || {
-            revoke_access(&admin, &store, &worker).map_err(|error| error.to_string())?;
-            await_rejection(&servers, &worker, TEST_TIMEOUT).map_err(|error| error.to_string())?;
+            revoke_access(&admin, &store, &worker, || Ok(servers.into())).map_err(|error| error.to_string())?;
             admin.delete(&format_node_path("w-1")).map_err(|error| error.to_string())?;
             let before = rejections.each_ref().map(|count| count.load(Ordering::Acquire));
             // The first rejection may answer a request that was sent before the deletion.
