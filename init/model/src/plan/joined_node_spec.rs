@@ -116,6 +116,13 @@ pub(super) struct RoleFiles<'a> {
     pub(super) kubeconfigs: &'a [(&'static str, String)],
 }
 
+/// Plans to store a new grant without any new certificate: it has the API servers and the mesh key.
+pub fn plan_grant_refresh(reason: &str) -> Vec<PlanStep> {
+    let mut steps = vec![PlanStep::RenewEnrolment { leaves: Vec::new(), reason: reason.to_owned() }];
+    common_steps::add_flush(&mut steps);
+    steps
+}
+
 /// Plans the steps of a machine that joins, in any role.
 pub(super) fn plan_with_role_files(
     spec: &JoinedNodeSpec,

@@ -82,8 +82,10 @@ fn boot_prefers_the_release_that_was_committed_last() {
 #[test]
 fn lowest_allowed_release_never_falls() {
     let mut slots = Slots::default();
-    ["1.36.0-0", "1.37.0-0", "1.36.0-0"].iter().for_each(|text| slots.raise_lowest_allowed(text.parse().unwrap()));
-    assert_eq!(slots.lowest_allowed, "1.37.0-0".parse().ok());
+    for higher in ["1.36.0-0", "1.37.0-0", "1.37.0-1", "1.37.1-0"] {
+        [higher, "1.36.0-0"].iter().for_each(|text| slots.raise_lowest_allowed(text.parse().unwrap()));
+        assert_eq!(slots.lowest_allowed, higher.parse().ok());
+    }
 }
 
 #[test]

@@ -334,6 +334,8 @@ pub fn stream_program_output(
 #[cfg(test)]
 mod tests {
     use crate::host::admin::output::*;
+    use crate::host::files::power_cut::record_power_cuts;
+    use crate::host::sample::create_test_machine;
 
     /// Writes into a borrowed buffer, which the test reads afterwards.
     struct BorrowedSink<'a>(&'a mut Vec<u8>);
@@ -363,6 +365,23 @@ mod tests {
         }
         for size in 1..=3 {
             assert_eq!(sanitize(b"\xc2\x1b\x9b\xffx", size), "\u{fffd}?\u{fffd}\u{fffd}x", "{size}");
+        }
+    }
+
+    #[test]
+    fn power_cut_leaves_the_old_or_the_whole_answer() {
+        let (_folder, root) = create_test_machine();
+        let (disk, path) = (root.path("/var"), root.path("/var/backup"));
+        std::fs::write(&path, "old").unwrap();
+        let write_answer = || {
+            let mut writer = AnswerWriter::create_file(&path).unwrap();
+            writer.write_part(b"new").unwrap();
+            writer.commit().unwrap();
+        };
+        for cut in record_power_cuts(&disk, write_answer) {
+            cut.apply(&disk);
+            let left = std::fs::read(&path).unwrap();
+            assert!(left == b"new" || left == b"old" && !cut.action_done, "{}: {left:?}", cut.description);
         }
     }
 

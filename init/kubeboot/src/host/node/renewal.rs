@@ -3,7 +3,7 @@
 use model::certificates::expiry::CertificateStatus;
 use model::certificates::{LeafCertificate, UnixSeconds};
 use model::kubernetes::{RenderContext, static_pods};
-use model::plan::joined_node_spec::{RenewalScope, plan_joined_node, split_at_enrolment};
+use model::plan::joined_node_spec::{RenewalScope, plan_grant_refresh, plan_joined_node, split_at_enrolment};
 use model::plan::{ControlPlaneSpec, JoinedNodeSpec, PlanStep};
 use model::timeline::EventKind;
 use protocol::enrolment::join_attempt::ServerAddress;
@@ -102,8 +102,7 @@ fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult
 /// A message. The known addresses stay unchanged.
 pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
     let _lock = node_files::lock_node_files(root)?;
-    let reason = "no API server answers at the known addresses".to_owned();
-    let steps = [PlanStep::RenewEnrolment { leaves: Vec::new(), reason }, PlanStep::Flush];
+    let steps = plan_grant_refresh("no API server answers at the known addresses");
     let enrolment = request_new_grant(root, this_node, list_known_servers(root, &this_node.settings.join))?;
     joined_node_files::execute_steps(root, &steps, Some(&enrolment), |_, _| {}).map_err(HostError::from)
 }

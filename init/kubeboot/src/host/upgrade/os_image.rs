@@ -20,6 +20,7 @@ use tracing::info;
 const SOURCE_LINK: &str = "/run/kubeboot/os-image";
 const ESP_MOUNT: &str = "/run/kubeboot/esp";
 const SYSUPDATE: &str = "/usr/lib/systemd/systemd-sysupdate";
+const FLUSH_FAILED: &str = "can't flush the ESP";
 const TOOL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The EFI system partition of the disk that the machine runs from. It is mounted only while this value exists, because
@@ -69,7 +70,7 @@ impl Esp {
             ));
         }
         selected.iter().try_for_each(|entry| files::remove_file(&self.locate_entry(&entry.file_name)))?;
-        self.flush()
+        flush_file_system(&File::open(&self.mount_point)?).context(FLUSH_FAILED)
     }
 
     /// Compares an entry with the kernel in the signed image at `source`.
@@ -85,7 +86,7 @@ impl Esp {
         let entry = self.find_entry(version)?;
         let armed = entry.name_with_counter(&format!("+{BOOT_TRIES}-0"));
         std::fs::rename(self.locate_entry(&entry.file_name), self.locate_entry(&armed)).context(armed)?;
-        self.flush()
+        flush_file_system(&File::open(&self.mount_point)?).context(FLUSH_FAILED)
     }
 
     /// Ends the counting for the image that runs.
@@ -93,11 +94,7 @@ impl Esp {
         if self.find_entry(version)?.tries_left.is_some() {
             process::run_program("/usr/lib/systemd/systemd-bless-boot", &["--path", ESP_MOUNT, "good"], TOOL_TIMEOUT)?;
         }
-        self.flush()
-    }
-
-    fn flush(&self) -> Result<(), HostError> {
-        flush_file_system(&File::open(&self.mount_point)?).context("can't flush the ESP")
+        flush_file_system(&File::open(&self.mount_point)?).context(FLUSH_FAILED)
     }
 }
 
@@ -126,4 +123,65 @@ pub fn write_os_image(root: &SystemRoot, source: &Path, version: TargetVersion) 
     drop(esp);
     let esp = Esp::open(root)?;
     esp.verify_entry(&esp.find_entry(version)?, source)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::host::files::power_cut::record_power_cuts;
+    use crate::host::sample::create_test_machine;
+    use crate::host::upgrade::os_image::*;
+
+    const OLD_IMAGE: TargetVersion = TargetVersion::OsImage(1);
+    const NEW_IMAGE: TargetVersion = TargetVersion::OsImage(2);
+
+    /// Starts with a good image and one without tries. Checks which entries a power cut after `action` leaves.
+    fn check_entries_after_power_cut(action: impl FnOnce(&Esp) -> Result<(), HostError>, expected: &[&str]) {
+        let (_folder, root) = create_test_machine();
+        let esp = Esp { mount_point: root.path("/var") };
+        std::fs::create_dir_all(esp.locate_entry("")).unwrap();
+        for name in ["kubeboot_1.efi", "kubeboot_2+0-0.efi"] {
+            std::fs::write(esp.locate_entry(name), "kernel").unwrap();
+        }
+        for cut in record_power_cuts(&esp.mount_point, || action(&esp).unwrap()).iter().filter(|cut| cut.action_done) {
+            cut.apply(&esp.mount_point);
+            let mut names: Vec<_> = esp.list_entries().unwrap().into_iter().map(|entry| entry.file_name).collect();
+            names.sort();
+            assert_eq!(names, expected, "{}", cut.description);
+        }
+    }
+
+    #[test]
+    fn armed_entry_keeps_its_tries_after_a_power_cut() {
+        check_entries_after_power_cut(|esp| esp.arm_entry(NEW_IMAGE), &["kubeboot_1.efi", "kubeboot_2+3-0.efi"]);
+    }
+
+    #[test]
+    fn repeated_blessing_survives_a_power_cut() {
+        let bless_again = |esp: &Esp| {
+            // An interrupted systemd-bless-boot has left this.
+            std::fs::rename(esp.locate_entry("kubeboot_2+0-0.efi"), esp.locate_entry("kubeboot_2.efi")).unwrap();
+            esp.bless_entry(NEW_IMAGE)
+        };
+        check_entries_after_power_cut(bless_again, &["kubeboot_1.efi", "kubeboot_2.efi"]);
+    }
+
+    /// systemd-sysupdate overwrites the entry's partition next.
+    #[test]
+    fn repeated_removal_of_an_entry_survives_a_power_cut() {
+        let remove_again = |esp: &Esp| {
+            std::fs::remove_file(esp.locate_entry("kubeboot_2+0-0.efi")).unwrap();
+            esp.remove_entries(|version| version == NEW_IMAGE)
+        };
+        check_entries_after_power_cut(remove_again, &["kubeboot_1.efi"]);
+    }
+
+    #[test]
+    fn last_good_entry_is_not_removed() {
+        let remove_good_entry = |esp: &Esp| {
+            let error = esp.remove_entries(|version| version == OLD_IMAGE).unwrap_err();
+            assert!(error.to_string().contains("no good OS image"), "{error}");
+            Ok(())
+        };
+        check_entries_after_power_cut(remove_good_entry, &["kubeboot_1.efi", "kubeboot_2+0-0.efi"]);
+    }
 }

@@ -29,7 +29,7 @@ const CHUNK_LENGTH: usize = if cfg!(test) { 4096 } else { 1 << 20 };
 /// The one file of a transfer that has not ended. The next transfer keeps the chunks that verify.
 const PARTIAL_FILE: &str = "incoming";
 /// Flushing this often keeps etcd's own flushes from waiting for a whole release.
-const FLUSH_INTERVAL: u64 = 16 << 20;
+const FLUSH_INTERVAL: u64 = if cfg!(test) { 8192 } else { 16 << 20 };
 
 /// A release file that can be read in any order.
 pub trait RangeReader {

@@ -11,6 +11,7 @@ use model::settings::Settings;
 use model::slots::{Slot, SlotEvent};
 use sha2::{Digest as _, Sha256};
 
+use crate::host::files::power_cut::record_power_cuts;
 use crate::host::files::{self, disk_space};
 use crate::host::machine::releases::locate_release_file;
 use crate::host::upgrade::download::ReleaseDownload;
@@ -54,6 +55,29 @@ fn condemned_release_is_recognized_in_another_file() {
     let manifest = sample::manifest().to_bytes().unwrap();
     let mut file = sample::build_file(&manifest, &sample::sign(0, &manifest).replacen("test", "fresh", 1));
     assert!(machine.stage(Slot::A, &mut file).unwrap_err().to_string().contains("condemned"));
+}
+
+#[test]
+fn release_folder_survives_a_power_cut() {
+    let machine = TestMachine::create();
+    let disk = machine.root.path("/var");
+    let cuts = record_power_cuts(&disk, || drop(lock_maintenance(&machine.root).unwrap()));
+    for cut in cuts.iter().filter(|cut| cut.action_done) {
+        cut.apply(&disk);
+        assert!(files::exists(&machine.root.path(paths::RELEASES)), "{}", cut.description);
+    }
+}
+
+#[test]
+fn release_is_flushed_in_parts_while_it_is_copied() {
+    let machine = TestMachine::create();
+    let (disk, release) = (machine.root.path("/var"), build_release(2));
+    let cuts = record_power_cuts(&disk, || _ = machine.stage(Slot::A, &mut release.clone()).unwrap());
+    let has_first_part = cuts.iter().any(|cut| {
+        cut.apply(&disk);
+        std::fs::read(machine.root.path(paths::RELEASES).join("incoming")).is_ok_and(|left| left == release[..8192])
+    });
+    assert!(has_first_part, "none of {} power cuts leaves the first part", cuts.len());
 }
 
 #[test]

@@ -97,14 +97,39 @@ pub fn restore_backup(
     let find = |name: &str| contents.get(name).ok_or_else(|| HostError::unexpected(format!("it has no file {name}")));
     let settings =
         shared::parse_toml(&String::from_utf8_lossy(find(BACKUP_SETTINGS)?)).map_err(HostError::unexpected)?;
-    list_backup_files().iter().try_for_each(|(path, _)| find(&path[1..]).map(drop))?;
+    let keys = list_backup_files().into_iter().map(|(path, mode)| Ok((path, mode, find(&path[1..])?.as_slice())));
+    let keys = keys.collect::<Result<Vec<_>, HostError>>()?;
     work.restore_snapshot(root, node, &snapshot)?;
-    for (path, mode) in list_backup_files() {
+    write_restored_keys(root, &keys).map(|()| settings)
+}
+
+/// Writes files, each given by its path, its mode and its contents, and creates their folders.
+fn write_restored_keys(root: &SystemRoot, keys: &[(&str, u32, &[u8])]) -> Result<(), HostError> {
+    for &(path, mode, contents) in keys {
         let target = root.path(path);
         // The boot's plan gives each folder its proper mode.
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(target.with_file_name("")).context(path)?;
-        files::write_atomic(&target, find(&path[1..])?, mode).context(path)?;
+        files::write_atomic(&target, contents, mode).context(path)?;
     }
-    files::flush::flush_file_system(&File::open(root.path(paths::STATE))?)?;
-    Ok(settings)
+    Ok(files::flush::flush_file_system(&File::open(root.path(paths::STATE))?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::host::files::power_cut::record_power_cuts;
+    use crate::host::kubernetes::etcd::backup::*;
+    use crate::host::sample::create_test_machine;
+
+    #[test]
+    fn restored_keys_in_new_folders_survive_a_power_cut() {
+        let (_folder, root) = create_test_machine();
+        let keys: Vec<_> = list_backup_files().into_iter().map(|(path, mode)| (path, mode, path.as_bytes())).collect();
+        let cuts = record_power_cuts(&root.path("/var"), || write_restored_keys(&root, &keys).unwrap());
+        for cut in cuts.iter().filter(|cut| cut.action_done) {
+            cut.apply(&root.path("/var"));
+            for (path, _, contents) in &keys {
+                assert_eq!(std::fs::read(root.path(path)).ok().as_deref(), Some(*contents), "{}", cut.description);
+            }
+        }
+    }
 }

@@ -110,7 +110,12 @@ impl WorkFolder {
             "--mark-compacted".to_owned(),
         ];
         run_snapshot_command("etcdutl", "restore", file, &flags)?;
-        flush_file_system(&File::open(&data)?)?;
+        self.keep_restored_data(root, &data)
+    }
+
+    /// Moves the data that etcdutl has written to where the next boot finds it.
+    fn keep_restored_data(&self, root: &SystemRoot, data: &Path) -> Result<(), HostError> {
+        flush_file_system(&File::open(data)?)?;
         let target = root.path(paths::RESTORED_ETCD_DATA);
         // An earlier result leaves in one step: the next boot would take half of one for a whole.
         if files::exists(&target) {
@@ -174,4 +179,63 @@ fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
 
 fn remove_folder(path: &Path) -> io::Result<()> {
     if files::exists(path) { std::fs::remove_dir_all(path) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::host::files::power_cut::record_power_cuts;
+    use crate::host::kubernetes::etcd::snapshots::*;
+    use crate::host::sample::create_test_machine;
+
+    /// Writes the folder of an etcd member, without a flush.
+    fn write_member(folder: &Path, contents: &str) {
+        std::fs::create_dir_all(folder).unwrap();
+        std::fs::write(folder.join("db"), contents).unwrap();
+    }
+
+    fn read_member(root: &SystemRoot, path: &str) -> Option<String> {
+        files::exists(&root.path(path)).then(|| std::fs::read_to_string(root.path(path).join("db")).unwrap())
+    }
+
+    #[test]
+    fn snapshot_folder_survives_a_power_cut() {
+        let (_folder, root) = create_test_machine();
+        std::fs::create_dir_all(root.path(paths::STATE)).unwrap();
+        let cuts = record_power_cuts(&root.path("/var"), || drop(WorkFolder::create(&root).unwrap()));
+        for cut in cuts.iter().filter(|cut| cut.action_done) {
+            cut.apply(&root.path("/var"));
+            assert!(files::exists(&root.path(paths::ETCD_SNAPSHOTS)), "{}", cut.description);
+        }
+    }
+
+    #[test]
+    fn power_cut_never_leaves_a_part_of_the_restored_data() {
+        let (_folder, root) = create_test_machine();
+        write_member(&root.path(paths::RESTORED_ETCD_DATA), "earlier");
+        let restore = || {
+            let work = WorkFolder::create(&root).unwrap();
+            write_member(&work.path.join("data/member"), "restored");
+            work.keep_restored_data(&root, &work.path.join("data")).unwrap();
+        };
+        for cut in record_power_cuts(&root.path("/var"), restore) {
+            cut.apply(&root.path("/var"));
+            let left = read_member(&root, paths::RESTORED_ETCD_DATA);
+            let is_unfinished = !cut.action_done && matches!(left.as_deref(), None | Some("earlier"));
+            assert!(left.as_deref() == Some("restored") || is_unfinished, "{}: {left:?}", cut.description);
+        }
+    }
+
+    #[test]
+    fn restored_data_is_installed_once_despite_a_power_cut() {
+        let (_folder, root) = create_test_machine();
+        write_member(&root.path(paths::ETCD_MEMBER), "replaced");
+        write_member(&root.path(paths::RESTORED_ETCD_DATA), "restored");
+        for cut in record_power_cuts(&root.path("/var"), || assert!(install_restored_data(&root).unwrap())) {
+            cut.apply(&root.path("/var"));
+            let is_installed_again = install_restored_data(&root).unwrap();
+            assert!(!(cut.action_done && is_installed_again), "{}: later writes would be lost", cut.description);
+            assert_eq!(read_member(&root, paths::ETCD_MEMBER).as_deref(), Some("restored"), "{}", cut.description);
+            assert!(files::exists(&root.path(paths::RESTORE_MARKER)), "{}", cut.description);
+        }
+    }
 }

@@ -10,7 +10,9 @@ use model::cluster_records::NodeRecord;
 use model::kubernetes::sample;
 use model::paths;
 use model::plan::StateError;
-use model::plan::joined_node_spec::{RenewalScope, WORKER_AUTHORITIES, plan_joined_node, split_at_enrolment};
+use model::plan::joined_node_spec::{
+    RenewalScope, WORKER_AUTHORITIES, plan_grant_refresh, plan_joined_node, split_at_enrolment,
+};
 use model::plan::record::{ClusterRecord, NodeIdentity};
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
@@ -281,8 +283,7 @@ fn granted_mesh_key_never_replaces_a_newer_one() {
     let ((_folder, root), cluster) = (create_test_machine(), TestCluster::new());
     join_cluster(&root, &cluster, NOW);
     let enrolment = cluster.issue_grant(&read_node_public_key(&root), NOW);
-    let reason = "the mesh has a newer key".to_owned();
-    let steps = [PlanStep::RenewEnrolment { leaves: Vec::new(), reason }, PlanStep::Flush];
+    let steps = plan_grant_refresh("the mesh has a newer key");
     let read_epoch = || disk::read_mesh_key(&root).map(|key| key.epoch);
     let store_granted_key = || {
         PlanExecutor::new(&root, NOW, String::new(), None).with_enrolment(&enrolment).run(&steps, |_, _| {}).unwrap()
