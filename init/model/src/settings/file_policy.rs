@@ -21,6 +21,9 @@ const DATA_FOLDERS: [&str; 1] = ["ssl/certs"];
 const KUBEBOOT_PATHS: [&str; 10] =
     ["cni", "containerd", "crio", "hostname", "kubeadm", "kubeboot", "kubelet", "kubernetes", "machine-id", "rancher"];
 
+/// The files of the image that people often want to replace. Any other one is reported only when the boot finds it.
+const IMAGE_FILES: [&str; 2] = ["hosts", "resolv.conf"];
+
 /// Files and folders that configure the network.
 const NETWORK_PATHS: [&str; 6] =
     ["NetworkManager", "netplan", "network", "networkd-dispatcher", "sysconfig/network-scripts", "systemd/network"];
@@ -137,6 +140,8 @@ pub enum FileRejection {
     OutsideEtc,
     /// kubeboot writes this file itself.
     WrittenByKubeboot,
+    /// The image has a file at this path.
+    PartOfImage,
     /// The file would configure the network, and has no effect.
     NetworkConfig,
     /// The system executes or loads files at this path.
@@ -152,6 +157,7 @@ impl fmt::Display for FileRejection {
         match self {
             FileRejection::OutsideEtc => f.write_str("files can be written only below /etc"),
             FileRejection::WrittenByKubeboot => f.write_str("kubeboot writes what is there"),
+            FileRejection::PartOfImage => f.write_str("the image has this file, and it is never replaced"),
             FileRejection::NetworkConfig => f.write_str("the network is set up by network-config"),
             FileRejection::Executed => f.write_str("the system executes or loads what is there"),
             FileRejection::ReadElsewhere(place) => write!(f, "it is read as {place}"),
@@ -184,12 +190,20 @@ pub fn check_file(path: &str, contents: &[u8]) -> Option<FileRejection> {
     match () {
         () if below == "sysctl.conf" => Some(FileRejection::ReadElsewhere("/etc/sysctl.d/99-local.conf")),
         () if below == "modules" => Some(FileRejection::ReadElsewhere("/etc/modules-load.d/local.conf")),
+        () if IMAGE_FILES.contains(&below) => Some(FileRejection::PartOfImage),
+        () if is_in(&"cloud") && has_cloud_init_network(contents) => Some(FileRejection::NetworkConfig),
         () if NETWORK_PATHS.iter().any(is_in) => Some(FileRejection::NetworkConfig),
         () if KUBEBOOT_PATHS.iter().any(is_in) => Some(FileRejection::WrittenByKubeboot),
         () if DATA_FOLDERS.iter().any(is_in) => None,
         () if EXECUTED_NAMES.contains(&stem) => Some(FileRejection::Executed),
         () => None,
     }
+}
+
+/// Returns whether a configuration file of cloud-init sets up a network. Many only say that cloud-init must not.
+fn has_cloud_init_network(contents: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(contents);
+    text.lines().any(|line| line.starts_with("network:")) && !text.contains("disabled")
 }
 
 /// Returns the service that reads the file at boot, before kubeboot writes it.
@@ -200,7 +214,11 @@ pub fn find_reading_service(path: &str) -> Option<&'static str> {
 
 /// Parses a file in the format of sysctl.d(5) into names, as paths below `/proc/sys`, and values.
 pub fn parse_sysctls(contents: &str) -> impl Iterator<Item = (String, &str)> {
-    let lines = contents.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+    // systemd ends a line at each of these.
+    let lines = contents
+        .split(['\n', '\r', '\0'])
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
     lines.map(|line| {
         let (name, value) = line.split_once('=').unwrap_or((line, ""));
         let name = name.trim().trim_start_matches('-').trim();
@@ -278,6 +296,8 @@ mod tests {
         for text in [
             "kernel.core_pattern=|/etc/x",
             "vm.swappiness=1\n - kernel/core_pattern = |/etc/x",
+            "# x\rkernel.core_pattern=|/etc/x",
+            "vm.swappiness=1\0kernel.core_pattern=|/etc/x",
             "kernel.modprobe=/etc/x",
             "kernel.core_pat*=|/etc/x",
             "k*.core_pattern=|/etc/x",

@@ -147,8 +147,8 @@ pub struct Inputs {
 
 impl Inputs {
     /// Merges fragments by the rank of their source; among equals the earlier one wins. A key takes its whole value
-    /// from the highest source that gives it: lists and maps of different sources are not joined. Only ssh keys are
-    /// joined, because user-data and the platform's own list name different people.
+    /// from the highest source that gives it: lists and maps of different sources are not joined. Only ssh keys and
+    /// files are joined, because user-data and the platform name different ones.
     pub fn merge(mut fragments: Vec<Fragment>) -> Inputs {
         fragments.sort_by_key(|fragment| fragment.source.rank());
         let mut merged = Inputs {
@@ -169,8 +169,8 @@ impl Inputs {
             }
             let (os, lower) = (&mut merged.os, fragment.os);
             os.hostname = os.hostname.take().or(lower.hostname);
-            merge_ssh_keys(&mut os.ssh_authorized_keys, lower.ssh_authorized_keys);
-            os.write_files = os.write_files.take().or(lower.write_files);
+            merge_lists(&mut os.ssh_authorized_keys, lower.ssh_authorized_keys, String::as_str);
+            merge_lists(&mut os.write_files, lower.write_files, |file| &file.path);
             os.ntp_servers = os.ntp_servers.take().or(lower.ntp_servers);
             os.network = os.network.take().or(lower.network);
             merged.problems.extend(fragment.problems);
@@ -189,14 +189,14 @@ fn find_volume_conflict(key: &str, first: &SourcedValue, second: &SourcedValue) 
     })
 }
 
-/// Adds the ssh keys that are not in the list yet.
-fn merge_ssh_keys(merged: &mut Option<(Origin, Vec<String>)>, added: Option<(Origin, Vec<String>)>) {
+/// Adds the items whose name is not in the list yet.
+fn merge_lists<T>(merged: &mut Option<(Origin, Vec<T>)>, added: Option<(Origin, Vec<T>)>, name: fn(&T) -> &str) {
     match (merged.as_mut(), added) {
         (_, None) => {}
         (None, added) => *merged = added,
-        (Some((_, keys)), Some((_, added))) => {
-            let new: Vec<String> = added.into_iter().filter(|key| !keys.contains(key)).collect();
-            keys.extend(new);
+        (Some((_, items)), Some((_, mut added))) => {
+            added.retain(|new| items.iter().all(|item| name(item) != name(new)));
+            items.extend(added);
         }
     }
 }

@@ -20,8 +20,12 @@ pub fn contains_private_key(text: &str) -> bool {
     text.contains("PRIVATE KEY")
 }
 
-/// Returns whether a text contains a token, even a mistyped one: `kb1s-`, `kb1c-` or `kb1w-` and five more characters.
+/// Returns whether a text contains a token, even a mistyped one: `kb1s-`, `kb1c-` or `kb1w-` and five more characters,
+/// or a token's groups in capitals and digits.
 pub fn contains_token(text: &str) -> bool {
+    if text.split(|c: char| c != '-' && !c.is_ascii_uppercase() && !c.is_ascii_digit()).any(contains_token_groups) {
+        return true;
+    }
     let text: String = text.chars().filter(|c| !c.is_whitespace()).flat_map(char::to_lowercase).collect();
     text.match_indices("kb").any(|(start, _)| {
         let mut rest = text[start + 2..].chars();

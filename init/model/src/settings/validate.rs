@@ -481,8 +481,10 @@ impl Validator {
                 problem.fix = Some(format!("write {role} to join that cluster, or remove join"));
             }
         }
-        if let Some(host) =
-            settings.join.iter().find(|host| host.ends_with(API_PORT_SUFFIX) && host.parse::<IpAddr>().is_err())
+        if let Some(host) = settings
+            .join
+            .iter()
+            .find(|host| host.ends_with(API_PORT_SUFFIX) && !host.contains('/') && host.parse::<IpAddr>().is_err())
         {
             let expected = "an address without a port, or with 7440, where machines join: 6443 is the API server's";
             self.add_error("join", host, expected);

@@ -24,18 +24,22 @@ pub fn read_cloud_config(fragment: &mut Fragment, node: &DocumentNode) {
     for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
         match key.as_str() {
             "kubeboot" => schema::read_settings(fragment, value),
+            _ if let Some(settings) = find_indented_settings(value) => {
+                let (origin, actual) =
+                    (Origin::at_line(&fragment.source, settings.line), "kubeboot: below another key");
+                let problem = SettingError::unexpected(origin, actual, "it at the top level").with_key(key);
+                fragment.problems.push(problem.with_fix("write kubeboot: at the start of its line"));
+            }
             "hostname" => read_hostname(fragment, key, value),
             // Without `hostname`, the first label of `fqdn` is the host's name.
-            "fqdn" if node.get("hostname").is_none_or(|name| name.value == DocumentValue::Null) => {
-                read_hostname(fragment, key, value)
-            }
+            "fqdn" if node.get("hostname").is_none_or(DocumentNode::is_empty) => read_hostname(fragment, key, value),
             "fqdn" => {}
-            "ssh_authorized_keys" => read_ssh_keys(fragment, key, value),
+            "ssh_authorized_keys" | "ssh-authorized-keys" => read_ssh_keys(fragment, key, value),
             "users" => read_users(fragment, value),
             "user" => read_user(fragment, value),
             "write_files" => read_write_files(fragment, value),
             "ntp" => read_ntp(fragment, value),
-            "network" if value.get("config").is_none() => {
+            "network" if value.get("config").and_then(DocumentNode::as_text) != Some("disabled") => {
                 reject_network_config(fragment, "network", Origin::at_line(&fragment.source, value.line));
             }
             "network" => fragment.add_not_applied(key),
@@ -45,6 +49,15 @@ pub fn read_cloud_config(fragment: &mut Fragment, node: &DocumentNode) {
             },
         }
     }
+}
+
+/// Returns kubeboot's settings if wrong indentation has put them into another key's value, or into its last entry.
+fn find_indented_settings(node: &DocumentNode) -> Option<&DocumentNode> {
+    let parent = if let DocumentValue::List(items) = &node.value { items.last()? } else { node };
+    let is_setting = |(key, _): &(String, DocumentNode)| keys::find_key(key).is_some() || keys::is_group(key);
+    parent
+        .get("kubeboot")
+        .filter(|it| matches!(&it.value, DocumentValue::Map(entries) if entries.iter().any(is_setting)))
 }
 
 /// Handles a key that is not supported: a misplaced setting is an error; any other key is for another tool.
@@ -86,6 +99,9 @@ fn add_error(fragment: &mut Fragment, key: &str, node: &DocumentNode, expected: 
 pub fn read_hostname(fragment: &mut Fragment, key: &str, node: &DocumentNode) {
     match (&node.value, node.as_text()) {
         (DocumentValue::Null, _) => {}
+        (_, Some(text)) if is_placeholder(text.trim()) => {
+            add_error(fragment, key, node, "a host name, not the placeholder of a template");
+        }
         (_, Some(text)) => {
             let text = text.trim();
             // Platforms may name a machine after its address. Its first label, a number, would be the same for many
@@ -98,6 +114,12 @@ pub fn read_hostname(fragment: &mut Fragment, key: &str, node: &DocumentNode) {
         }
         (_, None) => add_error(fragment, key, node, "a host name"),
     }
+}
+
+/// Returns whether a text is what Terraform, Ansible or a Go template leaves for a variable that it has not filled in.
+/// Every machine from that template would have the same name for good.
+fn is_placeholder(text: &str) -> bool {
+    text.contains(['{', '$', '<']) || text == "None" || text.starts_with("__omit_place_holder__")
 }
 
 /// Adds ssh keys to those that were read before.
@@ -210,7 +232,7 @@ fn parse_file(fragment: &mut Fragment, node: &DocumentNode) -> Option<EtcFile> {
     }
     let source = fragment.source.clone();
     let origin_of = |name: &str| Origin::at_line(&source, node.get(name).unwrap_or(node).line);
-    let contents = decode_content(member("content").unwrap_or_default(), member("encoding").unwrap_or_default());
+    let contents = decode_content(node.get("content"), member("encoding").unwrap_or_default());
     if !check_file(fragment, &key_with_path, origin_of("path"), path, contents.as_deref().unwrap_or_default()) {
         return None;
     }
@@ -227,7 +249,7 @@ fn parse_file(fragment: &mut Fragment, node: &DocumentNode) -> Option<EtcFile> {
     match contents {
         Ok(contents) => Some(EtcFile { path: path.to_owned(), mode, contents }),
         Err(actual) => {
-            let problem = SettingError::unexpected(origin_of("content"), actual, "content in its encoding");
+            let problem = SettingError::unexpected(origin_of("content"), actual, "a text in its encoding");
             fragment.problems.push(problem.with_key("write_files.content"));
             None
         }
@@ -241,9 +263,15 @@ pub fn check_file(fragment: &mut Fragment, key: &str, origin: Origin, path: &str
         Some(FileRejection::NetworkConfig) => reject_network_config(fragment, key, origin),
         Some(FileRejection::WrittenByKubeboot) => {
             let problem = SettingError::unexpected(origin, "a file that kubeboot writes", "a setting of kubeboot");
-            fragment.problems.push(problem.with_key(key));
+            let fix = match path.starts_with("/etc/containerd/certs.d/") {
+                true => "remove the file, and use the setting registry.mirrors",
+                false => "remove the file, and look for its setting in docs/settings.md",
+            };
+            fragment.problems.push(problem.with_key(key).with_fix(fix));
         }
-        Some(reason @ (FileRejection::ReadElsewhere(_) | FileRejection::RunsProgram(_))) => {
+        Some(
+            reason @ (FileRejection::PartOfImage | FileRejection::ReadElsewhere(_) | FileRejection::RunsProgram(_)),
+        ) => {
             fragment.add_not_applied(&format!("{key} ({reason})"));
         }
         Some(FileRejection::OutsideEtc | FileRejection::Executed) => fragment.add_not_applied(key),
@@ -263,15 +291,22 @@ pub fn parse_file_mode(text: &str) -> Option<u32> {
     (owner != 0 && is_usual(owner) && is_usual(group) && is_usual(others) && narrows).then_some(mode)
 }
 
-fn decode_content(content: &str, encoding: &str) -> Result<Vec<u8>, String> {
+fn decode_content(node: Option<&DocumentNode>, encoding: &str) -> Result<Vec<u8>, String> {
+    let content: &[u8] = match node.map(|node| (node, &node.value)) {
+        None | Some((_, DocumentValue::Null)) => &[],
+        Some((_, DocumentValue::Text(text))) => text.as_bytes(),
+        Some((_, DocumentValue::Binary(bytes))) => bytes,
+        Some((node, _)) => return Err(format!("{} without quotes", node.kind())),
+    };
     let base64 = || {
-        let encoded: Vec<u8> = content.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
+        let encoded: Vec<u8> = content.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
         STANDARD.decode(encoded).map_err(|error| format!("base64 that can't be decoded: {error}"))
     };
     match encoding.to_ascii_lowercase().as_str() {
-        "" | "text/plain" => Ok(content.as_bytes().to_vec()),
+        "" | "text/plain" => Ok(content.to_vec()),
         "b64" | "base64" => base64(),
-        // Text can't contain gzip data. This is base64, which had the tag `!!binary` in YAML.
+        "gz" | "gzip" if gzip::is_gzip(content) => Ok(gzip::decompress_gzip(content)?.to_vec()),
+        // Text can't contain gzip data, so this is base64.
         "gz" | "gzip" | "gz+b64" | "gz+base64" | "gzip+b64" | "gzip+base64" => {
             Ok(gzip::decompress_gzip(&base64()?)?.to_vec())
         }
@@ -288,7 +323,7 @@ fn read_ntp(fragment: &mut Fragment, node: &DocumentNode) {
     for (key, value) in entries {
         match (key.as_str(), &value.value) {
             ("servers" | "pools", DocumentValue::List(items)) => {
-                for item in items.iter().take(MAX_ENTRIES).filter(|item| item.value != DocumentValue::Null) {
+                for item in items.iter().take(MAX_ENTRIES).filter(|item| !item.is_empty()) {
                     let Some(text) = item.as_text() else {
                         add_error(fragment, "ntp.servers", item, "a host name or an address");
                         continue;

@@ -2,7 +2,7 @@
 
 use crate::settings::keys::{self, ValueType};
 use crate::settings::redaction::redact_name;
-use crate::settings::{Fragment, Origin, SettingError, Source, quote_input};
+use crate::settings::{Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
 use crate::sources::tree::{DocumentNode, DocumentValue};
 use crate::sources::{reset, schema};
 
@@ -14,6 +14,7 @@ pub fn parse_command_line(line: &[u8]) -> Fragment {
     for parameter in split_parameters(&String::from_utf8_lossy(line)) {
         let Some(name) = parameter.name.strip_prefix("kubeboot.") else {
             fragment.problems.extend(detect_misspelt_parameter(parameter.name));
+            fragment.problems.extend(detect_foreign_settings(&parameter));
             continue;
         };
         let name = name.replace('_', "-");
@@ -33,6 +34,10 @@ pub fn parse_command_line(line: &[u8]) -> Fragment {
             continue;
         };
         let value_type = keys::find_key(&name).map(|key| key.value_type);
+        if value.ends_with(',') {
+            let text = format!("kubeboot.{} ends with a comma: entries after a space are not read", redact_name(&name));
+            fragment.warnings.push(SettingWarning { origin: Origin::from_source(Source::KernelCommandLine), text });
+        }
         match (settings.iter_mut().find(|(previous, _)| *previous == name), value_type) {
             (Some((_, node)), Some(ValueType::List | ValueType::Map | ValueType::MapOfLists)) => {
                 append_items(node, value)
@@ -66,6 +71,24 @@ fn detect_misspelt_parameter(parameter: &str) -> Option<SettingError> {
     let fix = format!("write kubeboot.{key} instead of {}", redact_name(parameter));
     let origin = Origin::from_source(Source::KernelCommandLine);
     Some(SettingError::unexpected(origin, actual, format!("kubeboot.{key}")).with_fix(fix))
+}
+
+/// Detects a parameter with which cloud-init or Ignition would get settings. kubeboot does not read those, so the
+/// machine would become a node without them.
+fn detect_foreign_settings(parameter: &Parameter<'_>) -> Option<SettingError> {
+    let value = parameter.value?;
+    let has_settings = match parameter.name {
+        // The name of cloud-init's data source alone, or with an instance id, says nothing about the node.
+        "ds" => ["s=", "seedfrom=", "h=", "local-hostname="].iter().any(|key| value.contains(&format!(";{key}"))),
+        "network-config" => value != "disabled",
+        "cloud-config-url" | "ignition.config.url" => true,
+        _ => false,
+    };
+    let actual = format!("settings in the parameter {}, which kubeboot does not read", parameter.name);
+    let expected = "parameters that begin with kubeboot., or files on a volume labelled cidata";
+    let fix = format!("remove {}, and put the settings on a volume labelled cidata", parameter.name);
+    let origin = Origin::from_source(Source::KernelCommandLine);
+    has_settings.then(|| SettingError::unexpected(origin, actual, expected).with_fix(fix))
 }
 
 /// Returns the value of the last parameter `kubeboot.reset=`.

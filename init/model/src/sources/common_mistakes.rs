@@ -306,10 +306,10 @@ fn misspelt_first_line_is_accepted_or_quoted() {
         (UserData, "## template: jinja\n#cloud-config\nkubeboot: {role: init}\n", &["role = \"init\""]),
         (UserData, "## template: jinja\n#cloud-config\nkubeboot: {name: '{{ ds.x }}'}\n", &["template", "Fix"]),
         (UserData, "kubeboot:\n  role: init\n", &["first line", "\"kubeboot:\"", "write #cloud-config"]),
-        (UserData, "role: init\n", &["\"role: init\"", "write #cloud-config"]),
-        (UserData, "version: v1alpha1\nmachine: {}\n", &["\"version: v1alpha1\"", "Fix"]),
+        (UserData, "role: init\n", &["\"role:\"", "write #cloud-config"]),
+        (UserData, "version: v1alpha1\nmachine: {}\n", &["\"version:\"", "Fix"]),
         (UserData, "variant: fcos\nversion: 1.5.0\n", &["a Butane config", "Fix"]),
-        (WithRole, "server: https://10.0.0.1:6443\ntoken: x\n", &["\"server: https://10.0.0.1:6443\"", "Fix"]),
+        (WithRole, "server: https://10.0.0.1:6443\ntoken: x\n", &["\"server:\"", "Fix"]),
         (
             UserData,
             "#cloud-config-archive\n- {type: text/cloud-config, content: a}\n",

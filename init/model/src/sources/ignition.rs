@@ -130,7 +130,7 @@ fn is_empty(node: &DocumentNode) -> bool {
         DocumentValue::Null => true,
         DocumentValue::Map(entries) => entries.iter().all(|(_, value)| is_empty(value)),
         DocumentValue::List(items) => items.iter().all(is_empty),
-        DocumentValue::Text(_) | DocumentValue::Unsupported(_) => false,
+        DocumentValue::Text(_) | DocumentValue::Binary(_) | DocumentValue::Unsupported(_) => false,
     }
 }
 

@@ -1,19 +1,16 @@
 //! A volume's metadata about the machine: NoCloud `meta-data` (YAML), ConfigDrive `meta_data.json`.
 
-use crate::settings::{Fragment, Origin, Source};
+use crate::settings::{Fragment, Origin, SettingError, Source};
 use crate::sources::tree::{DocumentNode, DocumentValue};
-use crate::sources::{VolumeLayout, add_syntax_error, cloud_config, decode_text, tree};
+use crate::sources::{VolumeLayout, cloud_config, parse_yaml_keys};
 
 /// Reads the host name and the ssh keys. Ignores facts about the platform that require no action.
 pub fn parse_metadata(source: Source, layout: VolumeLayout, bytes: &[u8]) -> Fragment {
     let mut fragment = Fragment::empty(source);
-    let Some(text) = decode_text(&mut fragment, bytes) else { return fragment };
-    match tree::parse_yaml(text) {
-        Ok(node) => match layout {
-            VolumeLayout::NoCloud => read_no_cloud(&mut fragment, &node),
-            VolumeLayout::ConfigDrive => read_config_drive(&mut fragment, &node),
-        },
-        Err(error) => add_syntax_error(&mut fragment, error, "YAML"),
+    match (parse_yaml_keys(&mut fragment, bytes), layout) {
+        (Some(node), VolumeLayout::NoCloud) => read_no_cloud(&mut fragment, &node),
+        (Some(node), VolumeLayout::ConfigDrive) => read_config_drive(&mut fragment, &node),
+        (None, _) => {}
     }
     fragment
 }
@@ -23,10 +20,17 @@ fn read_no_cloud(fragment: &mut Fragment, node: &DocumentNode) {
     for (key, value) in entries {
         match key.as_str() {
             "local-hostname" | "hostname" => cloud_config::read_hostname(fragment, key, value),
-            "network" | "network-interfaces" if value.value != DocumentValue::Null => {
+            "network" | "network-config" | "network-interfaces" if !value.is_empty() => {
                 cloud_config::reject_network_config(fragment, key, Origin::at_line(&fragment.source, value.line));
             }
-            "public-keys" => read_public_keys(fragment, value),
+            "kubeboot" | "seedfrom" if !value.is_empty() => {
+                let (origin, actual) = (Origin::at_line(&fragment.source, value.line), "settings outside user-data");
+                let problem = SettingError::unexpected(origin, actual, "them in user-data").with_key(key);
+                fragment.problems.push(problem.with_fix("write the settings into the file user-data beside meta-data"));
+            }
+            "public-keys" | "public_keys" | "public-keys-data" | "public_keys_data" => {
+                read_public_keys(fragment, value)
+            }
             "instance-id" | "dsmode" | "cloud-name" | "region" | "availability-zone" | "platform" => {}
             other => fragment.add_not_applied(other),
         }

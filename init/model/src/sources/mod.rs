@@ -63,7 +63,7 @@ pub fn parse_sources(sources: &RawSources) -> Inputs {
     fragments.iter_mut().for_each(|fragment| ignition::read_downloads(fragment, &sources.downloads));
     let mut inputs = Inputs::merge(fragments);
     inputs.problems.splice(0..0, sources.problems.iter().cloned());
-    volume::explain_missing_role(&sources.volumes, &mut inputs);
+    volume::explain_missing_user_data(&sources.volumes, &mut inputs);
     inputs
 }
 
@@ -122,6 +122,24 @@ fn decode_text<'a>(fragment: &mut Fragment, bytes: &'a [u8]) -> Option<&'a str> 
             None
         }
     }
+}
+
+/// Parses meta-data or a network configuration: keys in YAML or JSON. Returns none if the file is empty or has an
+/// error.
+fn parse_yaml_keys(fragment: &mut Fragment, bytes: &[u8]) -> Option<tree::DocumentNode> {
+    let converted = user_data::decode_utf16(bytes);
+    let text = decode_text(fragment, converted.as_deref().map_or(bytes, Vec::as_slice))?;
+    match tree::parse_yaml(text) {
+        Ok(node) if node.is_empty() => {}
+        Ok(node) if matches!(node.value, tree::DocumentValue::Map(_)) => return Some(node),
+        Ok(node) => {
+            let problem =
+                SettingError::unexpected(Origin::from_source(fragment.source.clone()), node.kind(), "keys in YAML");
+            fragment.problems.push(problem.with_fix("write each entry as KEY: VALUE, and do not encode the file"));
+        }
+        Err(error) => add_syntax_error(fragment, error, "YAML"),
+    }
+    None
 }
 
 fn add_syntax_error(fragment: &mut Fragment, error: tree::SyntaxError, language: &str) {

@@ -232,6 +232,21 @@ fn ssh_keys_of_user_data_and_meta_data_are_merged() {
 }
 
 #[test]
+fn meta_data_and_network_config_may_be_utf_16() {
+    let describe = |encode: fn(&str) -> Vec<u8>| {
+        let volume = UserDataVolume {
+            meta_data: Some(encode("local-hostname: cp-1\n").into()),
+            network_config: Some(encode("version: 2\nethernets: {eth0: {addresses: [10.0.0.5/24]}}\n").into()),
+            ..UserDataVolume::default()
+        };
+        let os = parse_sources(&RawSources { volumes: vec![volume], ..RawSources::default() }).os;
+        (os.hostname.unwrap().1, os.network.unwrap().1)
+    };
+    let encode_utf_16 = |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(describe(encode_utf_16), describe(|text| text.into()));
+}
+
+#[test]
 fn config_drive_gives_host_name_and_ssh_keys() {
     let meta =
         format!("{{\"uuid\": \"x\", \"hostname\": \"vm.novalocal\", \"public_keys\": {{\"me\": \"{SSH_KEY}\\n\"}}}}");

@@ -35,6 +35,8 @@ pub enum DocumentValue {
     Null,
     /// A text, an integer or a boolean, as it is written in the document.
     Text(Zeroizing<String>),
+    /// Bytes that are no text, from YAML's `!!binary`.
+    Binary(Zeroizing<Vec<u8>>),
     /// Any other TOML value, such as a fraction or a date. Contains its description for messages.
     Unsupported(&'static str),
     /// Values in order.
@@ -54,6 +56,7 @@ impl DocumentNode {
         match self.value {
             DocumentValue::Null => "no value",
             DocumentValue::Text(_) => "a text",
+            DocumentValue::Binary(_) => "binary data",
             DocumentValue::Unsupported(description) => description,
             DocumentValue::List(_) => "a list",
             DocumentValue::Map(_) => "a group of keys",
@@ -65,6 +68,17 @@ impl DocumentNode {
         match &self.value {
             DocumentValue::Text(text) => Some(text),
             _ => None,
+        }
+    }
+
+    /// Returns whether the value is missing or empty. Tools write an unset variable like that.
+    pub fn is_empty(&self) -> bool {
+        match &self.value {
+            DocumentValue::Null => true,
+            DocumentValue::Text(text) => text.trim().is_empty(),
+            DocumentValue::List(items) => items.is_empty(),
+            DocumentValue::Map(entries) => entries.is_empty(),
+            DocumentValue::Binary(_) | DocumentValue::Unsupported(_) => false,
         }
     }
 
@@ -263,7 +277,7 @@ impl YamlNode {
             YamlValue::Null => DocumentValue::Null,
             YamlValue::Text(text) => {
                 let before = self.span.as_ref().and_then(|span| document.get(..span.start)).unwrap_or_default();
-                DocumentValue::Text(decode_binary(before, &text).unwrap_or(text))
+                decode_binary(before, &text).unwrap_or(DocumentValue::Text(text))
             }
             YamlValue::Typed(text) => DocumentValue::Text(
                 original.filter(is_plain_scalar).map_or(text, |scalar| Zeroizing::new(scalar.to_owned())),
@@ -279,14 +293,17 @@ impl YamlNode {
     }
 }
 
-/// Decodes base64 with the tag `!!binary`, which ends the text `before` the value. Returns none if there is no such tag
-/// or the result is not text; the value then stays as written.
-fn decode_binary(before: &str, text: &str) -> Option<Zeroizing<String>> {
-    if !before.trim_end().ends_with("!!binary") {
+/// Decodes base64 with the tag `!!binary`. The text `before` the value ends with the tag, or with the tag and the
+/// indicator of a block. Returns none if there is no such tag.
+fn decode_binary(before: &str, text: &str) -> Option<DocumentValue> {
+    if !before.trim_end().trim_end_matches(['|', '>', '-', '+']).trim_end().ends_with("!!binary") {
         return None;
     }
     let packed: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    String::from_utf8(STANDARD.decode(packed).ok()?).ok().map(Zeroizing::new)
+    Some(match String::from_utf8(STANDARD.decode(packed).ok()?) {
+        Ok(text) => DocumentValue::Text(Zeroizing::new(text)),
+        Err(error) => DocumentValue::Binary(Zeroizing::new(error.into_bytes())),
+    })
 }
 
 impl<'de> Deserialize<'de> for YamlNode {
@@ -408,7 +425,7 @@ mod tests {
         match &node.value {
             DocumentValue::Null => format!("-{line}"),
             DocumentValue::Text(text) => format!("{}{line}", text.as_str()),
-            DocumentValue::Unsupported(description) => format!("<{description}>{line}"),
+            DocumentValue::Binary(_) | DocumentValue::Unsupported(_) => format!("<{}>{line}", node.kind()),
             DocumentValue::List(items) => format!("[{}]", items.iter().map(format_tree).collect::<Vec<_>>().join(" ")),
             DocumentValue::Map(entries) => {
                 format!(

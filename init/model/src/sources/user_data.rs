@@ -15,6 +15,11 @@ pub const MAX_NESTING: u32 = 3;
 const EXPECTED_DOCUMENT: &str = "a document that begins with #cloud-config or #kubeboot, an Ignition config, \
      a MIME multi-part of such, or either gzipped";
 
+const INCLUDE_LIST: DocumentFormat =
+    DocumentFormat::Unsupported("an #include list", "write the included settings into user-data itself");
+const CONFIG_ARCHIVE: DocumentFormat =
+    DocumentFormat::Unsupported("a #cloud-config-archive", "write its entries as one #cloud-config");
+
 /// Reads user-data in any supported format.
 pub fn parse_user_data(source: Source, bytes: &[u8]) -> Fragment {
     let mut fragment = Fragment::empty(source);
@@ -45,8 +50,8 @@ enum DocumentFormat {
     Mime,
     /// A format for another system. Contains its description.
     Foreign(&'static str),
-    /// A format that may hold settings but that kubeboot can't read. Contains its description.
-    Unsupported(&'static str),
+    /// A format that may hold settings but that kubeboot can't read. Contains its description and the fix.
+    Unsupported(&'static str, &'static str),
     Unknown,
 }
 
@@ -64,7 +69,7 @@ fn detect_format(bytes: &[u8]) -> DocumentFormat {
     let comments = || lines().take_while(|line| line.starts_with(b"#")).map(<[u8]>::to_ascii_lowercase);
     let is_template = comments().any(|line| line.starts_with(b"## template:"));
     if is_template && [b"{{", b"{%"].iter().any(|mark| bytes.windows(2).any(|pair| pair == *mark)) {
-        return DocumentFormat::Unsupported("a template");
+        return DocumentFormat::Unsupported("a Jinja template", "replace each {{ }} and {% %} by its result");
     }
     // The correct spelling takes precedence over common mistakes, such as `# cloud-config`.
     let exact =
@@ -82,7 +87,12 @@ fn detect_format(bytes: &[u8]) -> DocumentFormat {
             DocumentFormat::Ignition
         }
         () if first.starts_with(b"{") => DocumentFormat::Foreign("JSON"),
-        () if lower.starts_with(b"variant:") => DocumentFormat::Unsupported("a Butane config; `butane` converts it"),
+        () if lower.starts_with(b"variant:") => {
+            DocumentFormat::Unsupported("a Butane config", "convert it with butane")
+        }
+        () if first.starts_with(b"$ANSIBLE_VAULT") => {
+            DocumentFormat::Unsupported("a file of Ansible Vault", "decrypt it before it is put on the volume")
+        }
         () if lower.starts_with(b"content-type:") || lower.starts_with(b"mime-version:") => DocumentFormat::Mime,
         () => DocumentFormat::Unknown,
     }
@@ -93,29 +103,35 @@ fn parse_header_comment(word: &[u8]) -> Option<DocumentFormat> {
     match word {
         b"#cloud-config" => Some(DocumentFormat::CloudConfig),
         b"#kubeboot" => Some(DocumentFormat::Kubeboot),
-        b"#cloud-config-archive" => Some(DocumentFormat::Unsupported("a #cloud-config-archive")),
-        b"#include" | b"#include-once" => Some(DocumentFormat::Unsupported("an #include list")),
+        b"#cloud-config-archive" => Some(CONFIG_ARCHIVE),
+        b"#include" | b"#include-once" => Some(INCLUDE_LIST),
         b"#cloud-boothook" => Some(DocumentFormat::Foreign("a #cloud-boothook")),
         b"#part-handler" => Some(DocumentFormat::Foreign("a #part-handler")),
         _ => None,
     }
 }
 
-/// Decodes a document in UTF-16, as PowerShell's `>` writes it, or in base64, as Terraform passes it.
-fn decode_wrapped_document(bytes: &[u8]) -> Option<SecretBytes> {
-    let pairs = |order: fn([u8; 2]) -> u16| -> Option<SecretBytes> {
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        let text: Result<String, _> = char::decode_utf16(pairs.iter().skip(1).map(|pair| order(*pair))).collect();
-        text.ok().filter(|_| rest.is_empty()).map(|text| Zeroizing::new(text.into_bytes()))
+/// Decodes a file in UTF-16, as PowerShell's `>` writes it. Returns none for any other file.
+pub fn decode_utf16(bytes: &[u8]) -> Option<SecretBytes> {
+    let (pairs, decode_pair): (_, fn([u8; 2]) -> u16) = match bytes.as_chunks::<2>() {
+        // .NET's `Encoding.Unicode` writes no byte order mark.
+        ([[0xff, 0xfe], pairs @ ..] | pairs @ [[b'#', 0], ..], []) => (pairs, u16::from_le_bytes),
+        ([[0xfe, 0xff], pairs @ ..], []) => (pairs, u16::from_be_bytes),
+        _ => return None,
     };
-    match bytes {
-        [0xff, 0xfe, ..] => return pairs(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => return pairs(u16::from_be_bytes),
-        _ => {}
-    }
-    let packed = Zeroizing::new(bytes.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect::<Vec<u8>>());
-    let inner = Zeroizing::new(STANDARD.decode(packed.as_slice()).ok()?);
-    (!matches!(detect_format(&inner), DocumentFormat::Empty | DocumentFormat::Unknown)).then_some(inner)
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(decode_pair)).collect();
+    text.ok().map(|text| Zeroizing::new(text.into_bytes()))
+}
+
+/// Decodes a document in UTF-16, or in base64, as Terraform passes it.
+fn decode_wrapped_document(bytes: &[u8]) -> Option<SecretBytes> {
+    decode_utf16(bytes).or_else(|| {
+        let packed: SecretBytes =
+            Zeroizing::new(bytes.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect());
+        let inner = Zeroizing::new(STANDARD.decode(packed.as_slice()).ok()?);
+        let inner = decode_utf16(&inner).unwrap_or(inner);
+        (!matches!(detect_format(&inner), DocumentFormat::Empty | DocumentFormat::Unknown)).then_some(inner)
+    })
 }
 
 /// Returns whether a document for another system mentions kubeboot. It may then contain settings that would be lost.
@@ -125,8 +141,18 @@ fn mentions_kubeboot(bytes: &[u8]) -> bool {
 
 /// Reads a document. `nesting_left` is how many more levels of nesting are allowed, [`MAX_NESTING`] at first.
 pub fn read_document(fragment: &mut Fragment, bytes: &[u8], nesting_left: u32, part: &DocumentPart) {
+    read_in_format(fragment, bytes, &detect_format(bytes), nesting_left, part);
+}
+
+fn read_in_format(
+    fragment: &mut Fragment,
+    bytes: &[u8],
+    format: &DocumentFormat,
+    nesting_left: u32,
+    part: &DocumentPart,
+) {
     let is_whole = matches!(part, DocumentPart::Whole);
-    match detect_format(bytes) {
+    match *format {
         DocumentFormat::Empty => {}
         DocumentFormat::Gzip | DocumentFormat::Mime if nesting_left == 0 => {
             add_error(fragment, format!("data packed more than {MAX_NESTING} deep"));
@@ -142,7 +168,7 @@ pub fn read_document(fragment: &mut Fragment, bytes: &[u8], nesting_left: u32, p
         DocumentFormat::CloudConfig => read_cloud_config(fragment, bytes),
         DocumentFormat::Kubeboot => read_toml_or_yaml(fragment, bytes),
         DocumentFormat::Ignition => ignition::read_ignition(fragment, bytes),
-        DocumentFormat::Unsupported(description) => add_error(fragment, description.to_owned()),
+        DocumentFormat::Unsupported(description, fix) => add_error_with_fix(fragment, description, fix),
         DocumentFormat::Foreign(description) if mentions_kubeboot(bytes) => {
             add_error(fragment, format!("{description} that names kubeboot"))
         }
@@ -151,12 +177,10 @@ pub fn read_document(fragment: &mut Fragment, bytes: &[u8], nesting_left: u32, p
                 SettingError::unexpected(Origin::from_source(fragment.source.clone()), description, EXPECTED_DOCUMENT);
             fragment.unsupported_documents.push(problem);
         }
-        DocumentFormat::Foreign(_) | DocumentFormat::Unknown if !is_whole && !mentions_kubeboot(bytes) => {
-            add_ignored_part(fragment, part)
-        }
         DocumentFormat::Foreign(_) | DocumentFormat::Unknown => {
             match decode_wrapped_document(bytes).filter(|_| nesting_left > 0) {
                 Some(inner) => read_document(fragment, &inner, nesting_left - 1, part),
+                None if !is_whole && !mentions_kubeboot(bytes) => add_ignored_part(fragment, part),
                 None => add_unknown_document(fragment, bytes),
             }
         }
@@ -169,29 +193,30 @@ fn add_ignored_part(fragment: &mut Fragment, part: &DocumentPart) {
     }
 }
 
-/// Reports a document of unknown format: shows its first line, and the line that is missing.
+/// Reports a document of unknown format. Shows its first line only up to the value, which may be a password.
 fn add_unknown_document(fragment: &mut Fragment, bytes: &[u8]) {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4096)]);
-    let first = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
-    let actual = format!("a document whose first line is {}", quote_input(first));
+    let first = text.trim_start().split_inclusive([':', '=', '\n']).next().unwrap_or_default();
+    let actual = format!("a document that begins with {}", quote_input(first.trim_end()));
     let fix = "write #cloud-config as its first line, and the settings below the key kubeboot:";
-    let problem = SettingError::unexpected(Origin::from_source(fragment.source.clone()), actual, EXPECTED_DOCUMENT);
-    fragment.problems.push(problem.with_fix(fix));
+    add_error_with_fix(fragment, &actual, fix);
 }
 
 fn read_mime_parts(fragment: &mut Fragment, parts: &[(String, SecretBytes)], nesting_left: u32) {
     for (index, (content_type, bytes)) in parts.iter().enumerate() {
         let part = DocumentPart::MimePart { number: index + 1, content_type: content_type.clone() };
+        let detected = detect_format(bytes);
+        let has_no_header = matches!(detected, DocumentFormat::Unknown | DocumentFormat::Foreign("JSON"));
         // The content type of a MIME part can replace the header comment.
-        match content_type.as_str() {
-            "text/cloud-config" if matches!(detect_format(bytes), DocumentFormat::Unknown) => {
-                read_cloud_config(fragment, bytes)
-            }
-            "text/x-kubeboot" if matches!(detect_format(bytes), DocumentFormat::Unknown) => {
-                read_toml_or_yaml(fragment, bytes)
-            }
-            _ => read_document(fragment, bytes, nesting_left, &part),
-        }
+        let format = match content_type.as_str() {
+            _ if !has_no_header || decode_wrapped_document(bytes).is_some() => detected,
+            "text/cloud-config" => DocumentFormat::CloudConfig,
+            "text/x-kubeboot" => DocumentFormat::Kubeboot,
+            "text/x-include-url" | "text/x-include-once-url" => INCLUDE_LIST,
+            "text/cloud-config-archive" => CONFIG_ARCHIVE,
+            _ => detected,
+        };
+        read_in_format(fragment, bytes, &format, nesting_left, &part);
     }
 }
 
@@ -207,4 +232,9 @@ fn read_cloud_config(fragment: &mut Fragment, bytes: &[u8]) {
 fn add_error(fragment: &mut Fragment, actual: String) {
     let origin = Origin::from_source(fragment.source.clone());
     fragment.problems.push(SettingError::unexpected(origin, actual, EXPECTED_DOCUMENT));
+}
+
+fn add_error_with_fix(fragment: &mut Fragment, actual: &str, fix: &str) {
+    let origin = Origin::from_source(fragment.source.clone());
+    fragment.problems.push(SettingError::unexpected(origin, actual, EXPECTED_DOCUMENT).with_fix(fix));
 }

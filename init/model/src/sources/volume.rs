@@ -110,11 +110,12 @@ impl UserDataVolume {
 
     /// Reports files with nearly the right name, such as `user_dat`, which genisoimage truncated, or `user-data.txt`.
     fn find_misnamed_files(&self) -> Option<SettingError> {
-        let [user, meta, network, _] = self.layout.paths();
+        let [user, meta, network, vendor] = self.layout.paths();
         let files = [
-            (self.user_data.is_none(), user, &["userdata"][..]),
+            (self.user_data.is_none(), user, &["userdata", "cloudinit", "cloudconfig", "configign"][..]),
             (self.meta_data.is_none(), meta, &["metadata"][..]),
-            (self.network_config.is_none(), network, &["networkconfig", "networkdata"][..]),
+            (self.network_config.is_none(), network, &["network", "netplan", "50cloudinit"][..]),
+            (self.vendor_data.is_none() && self.layout == VolumeLayout::NoCloud, vendor, &["vendordata"][..]),
         ];
         let find_misnamed = |(_, name, plain_names): &(bool, &'static str, &[&str])| {
             let is_misnamed =
@@ -123,13 +124,19 @@ impl UserDataVolume {
         };
         let (actual, expected): (Vec<&str>, Vec<&str>) =
             files.iter().filter(|(is_missing, ..)| *is_missing).filter_map(find_misnamed).unzip();
-        let fix = format!("give {} the name {}", actual.first()?, expected.first()?);
+        let is_truncated = ["USER_DAT", "META_DAT", "NETWORK_"]
+            .iter()
+            .any(|it| actual.iter().any(|name| name.eq_ignore_ascii_case(it)));
+        let fix = match is_truncated {
+            true => "create the volume with long file names: genisoimage -r -J".to_owned(),
+            false => format!("give {} the name {}", actual.first()?, expected.first()?),
+        };
         let actual = format!("no file {}, but {}", expected.first()?, actual.join(", "));
         let expected = format!("the {} {}", if expected.len() == 1 { "name" } else { "names" }, expected.join(", "));
         Some(SettingError::unexpected(self.origin(), actual, expected).with_fix(fix))
     }
 
-    /// Warns a machine without a role that the volume has no user-data, which could have set one.
+    /// Warns that the volume has no user-data, and lists what it has.
     fn missing_user_data_warning(&self) -> Option<SettingWarning> {
         let [user, ..] = self.layout.paths();
         let files = match self.file_paths.is_empty() {
@@ -170,9 +177,11 @@ fn find_network_conflict(first: &Fragment, second: &Fragment) -> Option<SettingE
     (first != second).then(|| SettingError::unexpected(second_origin.clone(), actual, expected))
 }
 
-/// If no role was given, adds a warning for each volume without user-data.
-pub fn explain_missing_role(volumes: &[UserDataVolume], inputs: &mut Inputs) {
-    if !inputs.values.contains_key("role") {
-        inputs.warnings.extend(volumes.iter().filter_map(UserDataVolume::missing_user_data_warning));
-    }
+/// Adds a warning for each volume without user-data, if no role was given or none of the volume's files was read.
+pub fn explain_missing_user_data(volumes: &[UserDataVolume], inputs: &mut Inputs) {
+    let is_suspect = |volume: &&UserDataVolume| {
+        let is_unread = [&volume.meta_data, &volume.network_config, &volume.vendor_data].iter().all(|it| it.is_none());
+        is_unread || !inputs.values.contains_key("role")
+    };
+    inputs.warnings.extend(volumes.iter().filter(is_suspect).filter_map(UserDataVolume::missing_user_data_warning));
 }

@@ -57,8 +57,9 @@ pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
         write_service_config(&mut changes, root, TIMESYNCD_CONFIG, &text, "systemd-timesyncd.service");
     }
     for network in &os.network {
-        // The name comes from `/var` and may be a path. `../system/…` would create a systemd unit.
-        if network.name.contains('/') || !network.name.ends_with(".network") && !network.name.ends_with(".link") {
+        // The name comes from `/var` and may be a path. `../system/…` would create a systemd unit, and a `.link`
+        // file can make udev run a program.
+        if network.name.contains('/') || !network.name.ends_with(".network") {
             changes.errors.push(format!("{:?} is not a valid file name for systemd-networkd", network.name));
             continue;
         }
@@ -240,14 +241,14 @@ mod tests {
         let root = SystemRoot::at(folder.path());
         let network = |name: &str| NetworkdFile { name: name.into(), text: "[Service]\n".into() };
         let os = OsSettings {
-            network: vec![network("../system/x.service"), network("x.service"), network("10-a.network")],
+            network: ["../system/x.service", "x.service", "x.link", "10-a.network"].map(network).into(),
             ntp_servers: vec!["a.example\nRootDistanceMaxSec=1y".into()],
             ..OsSettings::default()
         };
         let changes = apply_os_settings(&root, &os);
         assert_eq!(
             (changes.errors.len(), changes.written.as_slice()),
-            (2, &[format!("{NETWORKD_CONFIG_DIR}/10-a.network")][..])
+            (3, &[format!("{NETWORKD_CONFIG_DIR}/10-a.network")][..])
         );
     }
 

@@ -13,8 +13,8 @@ mod version2;
 use std::net::IpAddr;
 
 use crate::settings::{Cidr, Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
+use crate::sources::parse_yaml_keys;
 use crate::sources::tree::{DocumentNode, DocumentValue};
-use crate::sources::{add_syntax_error, decode_text, tree};
 
 /// Most interfaces, and most entries of a list, that are read.
 const MAX_ENTRIES: usize = 128;
@@ -67,10 +67,8 @@ impl Route {
 /// Reads a volume's network configuration, in each format that platforms write, and renders it for systemd-networkd.
 pub fn parse_network_config(source: Source, bytes: &[u8]) -> Fragment {
     let mut fragment = Fragment::empty(source);
-    let Some(text) = decode_text(&mut fragment, bytes) else { return fragment };
-    match tree::parse_yaml(text) {
-        Ok(node) => read_network_config(&mut fragment, &node),
-        Err(error) => add_syntax_error(&mut fragment, error, "YAML"),
+    if let Some(node) = parse_yaml_keys(&mut fragment, bytes) {
+        read_network_config(&mut fragment, &node);
     }
     fragment
 }
@@ -78,7 +76,7 @@ pub fn parse_network_config(source: Source, bytes: &[u8]) -> Fragment {
 /// Adds the network that `document` describes, with or without the key `network` around it.
 pub fn read_network_config(fragment: &mut Fragment, document: &DocumentNode) {
     let node = document.get("network").unwrap_or(document);
-    if node.value == DocumentValue::Null || node.get("config").and_then(DocumentNode::as_text) == Some("disabled") {
+    if node.is_empty() || node.get("config").and_then(DocumentNode::as_text) == Some("disabled") {
         return;
     }
     let mut reader = NetworkConfigReader { fragment, links: Vec::new() };
@@ -177,8 +175,14 @@ impl NetworkConfigReader<'_> {
     fn parse_addresses(&mut self, key: &str, node: &DocumentNode) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for item in self.list_items(key, node) {
-            let parsed: Vec<Option<IpAddr>> =
-                item.as_text().unwrap_or("-").split_ascii_whitespace().map(|word| word.parse().ok()).collect();
+            // Proxmox copies its host's name servers. The zone of a link-local one names a card of that host.
+            let words = item.as_text().unwrap_or("-").split_ascii_whitespace();
+            let (zoned, words): (Vec<_>, Vec<_>) =
+                words.partition(|word| word.starts_with("fe80:") && word.contains('%'));
+            zoned
+                .iter()
+                .for_each(|word| self.fragment.add_not_applied(&format!("the name server {}", quote_input(word))));
+            let parsed: Vec<Option<IpAddr>> = words.iter().map(|word| word.parse().ok()).collect();
             if parsed.contains(&None) {
                 self.add_invalid_value(key, item, "an IP address");
             }
@@ -232,8 +236,10 @@ impl NetworkConfigReader<'_> {
         let mut out = Vec::new();
         for item in self.list_items(key, node) {
             let text = item.as_text().unwrap_or_default();
-            for word in text.split_ascii_whitespace() {
-                if crate::settings::is_dns_name(&word.to_ascii_lowercase()) {
+            // A resolver takes a dot at the end, a dot alone for no domain, and underscores.
+            let words = text.split_ascii_whitespace().map(|word| word.strip_suffix('.').unwrap_or(word));
+            for word in words.filter(|word| !word.is_empty()) {
+                if crate::settings::is_dns_name(&word.to_ascii_lowercase().replace('_', "x")) {
                     out.push(word.to_owned());
                 } else {
                     self.add_invalid_value(key, item, "a DNS domain");
@@ -305,7 +311,9 @@ impl NetworkConfigReader<'_> {
             let own: Vec<String> = own.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
             let expected = match own.is_empty() {
                 true => "an address of the same family beside the gateway".to_owned(),
-                false => format!("a gateway within the network of {}, or a route with on-link: true", own.join(", ")),
+                false => {
+                    format!("a gateway within the network of {}, or version: 2 with an on-link route", own.join(", "))
+                }
             };
             let actual = format!("the gateway {via}, which it can't reach");
             self.add_error(&link.id, link.line, actual, &expected);

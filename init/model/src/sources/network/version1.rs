@@ -49,7 +49,11 @@ fn add_name_servers(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     let dns = node.get("address").map(|node| reader.parse_addresses("nameserver.address", node)).unwrap_or_default();
     let search = node.get("search").map(|node| reader.parse_domains("nameserver.search", node)).unwrap_or_default();
     let interface = node.get("interface").and_then(DocumentNode::as_text);
-    for link in reader.links.iter_mut().filter(|link| interface.is_none_or(|name| name == link.id)) {
+    let is_meant = |link: &Link| interface.is_none_or(|name| name == link.id);
+    if !reader.links.iter().any(is_meant) {
+        reader.fragment.add_not_applied("name servers for a card that network-config does not describe");
+    }
+    for link in reader.links.iter_mut().filter(|link| is_meant(link)) {
         link.dns.extend(&dns);
         link.search.extend(search.iter().cloned());
     }
@@ -134,7 +138,11 @@ fn read_subnet(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &Doc
     }
     for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
         match key.as_str() {
-            "type" | "address" | "ip_address" | "netmask" | "prefix" | "metric" => {}
+            "address" | "ip_address" if !kind.starts_with("static") && !value.is_empty() => {
+                reader.add_invalid_value("subnets.address", value, &format!("none with type: {kind}, or type: static"));
+            }
+            "type" | "address" | "ip_address" | "netmask" | "prefix" | "metric" | "ipv4" | "ipv6" => {}
+            "gateway" | "mtu" if value.is_empty() => {}
             "control" if matches!(value.as_text(), Some("auto")) => {}
             "gateway" => {
                 let via = reader.parse_address("subnets.gateway", value);

@@ -6,7 +6,8 @@ use crate::sources::network::{Link, MAX_ENTRIES, NetworkConfigReader, Route};
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
 /// netplan's other keys of an Ethernet interface. The machine gets its address without them.
-const IGNORED_ETHERNET_KEYS: [&str; 22] = [
+const IGNORED_ETHERNET_KEYS: [&str; 23] = [
+    "activation-mode",
     "set-name",
     "wakeonlan",
     "renderer",
@@ -48,7 +49,8 @@ pub fn read_netplan(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     };
     for (key, value) in entries {
         match (key.as_str(), &value.value) {
-            ("version", _) | (_, DocumentValue::Null) => {}
+            ("version", _) => {}
+            _ if value.is_empty() => {}
             ("renderer", DocumentValue::Text(text)) if text.as_str() == "networkd" => {}
             ("ethernets", DocumentValue::Map(ethernets)) => {
                 for (id, ethernet) in ethernets.iter().take(MAX_ENTRIES) {
@@ -60,7 +62,10 @@ pub fn read_netplan(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
             ("bonds" | "bridges" | "vlans" | "wifis" | "modems" | "tunnels" | "vrfs" | "ethernets", _) => {
                 reader.add_invalid_value(key, value, "ethernets: this release sets up Ethernet interfaces only");
             }
-            (other, _) => reader.warn_not_applied(other, value),
+            ("renderer" | "openvswitch", _) => reader.warn_not_applied(key, value),
+            (other, _) => {
+                reader.add_error(other, value.line, "a key that does not exist".into(), "cards below ethernets:")
+            }
         }
     }
 }
@@ -89,6 +94,7 @@ fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &Documen
             },
             "accept-ra" => link.accept_ra = Some(reader.parse_flag(key, value)),
             "optional" => link.optional = reader.parse_flag(key, value),
+            "gateway4" | "gateway6" | "mtu" | "nameservers" if value.is_empty() => {}
             "mtu" => link.mtu = reader.parse_number(key, value, 65535),
             "addresses" => {
                 for item in reader.list_items(key, value) {
@@ -104,14 +110,7 @@ fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &Documen
                     link.routes.extend(parse_route(reader, item));
                 }
             }
-            "nameservers" => {
-                if let Some(value) = value.get("addresses") {
-                    link.dns = reader.parse_addresses("nameservers.addresses", value);
-                }
-                if let Some(value) = value.get("search") {
-                    link.search = reader.parse_domains("nameservers.search", value);
-                }
-            }
+            "nameservers" => read_name_servers(reader, &mut link, value),
             other => reader.add_unsupported_key(&format!("ethernets.{id}"), other, value, &IGNORED_ETHERNET_KEYS),
         }
     }
@@ -122,6 +121,24 @@ fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &Documen
     }
     link.routes.dedup();
     Some(link)
+}
+
+fn read_name_servers(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &DocumentNode) {
+    let DocumentValue::Map(entries) = &node.value else {
+        return reader.add_invalid_value("nameservers", node, "a group with addresses and search");
+    };
+    for (key, value) in entries {
+        match key.as_str() {
+            "addresses" => link.dns = reader.parse_addresses("nameservers.addresses", value),
+            "search" => link.search = reader.parse_domains("nameservers.search", value),
+            other => reader.add_error(
+                &format!("nameservers.{other}"),
+                value.line,
+                "a key that does not exist".into(),
+                "addresses or search",
+            ),
+        }
+    }
 }
 
 /// Parses an address. netplan also allows a group of options below the address; a warning says that they have no
@@ -150,6 +167,8 @@ fn parse_dhcp_overrides(reader: &mut NetworkConfigReader<'_>, group: &str, node:
         if key == "route-metric" {
             let metric = reader.parse_number(&format!("{group}.{key}"), value, u32::MAX);
             lines.extend(metric.map(|metric| format!("RouteMetric={metric}")));
+        } else if key == "use-domains" && value.as_text() == Some("route") {
+            lines.push("UseDomains=route".to_owned());
         } else if let Some((_, name)) = DHCP_OVERRIDES.iter().find(|(known, _)| known == key) {
             let is_enabled = reader.parse_flag(&format!("{group}.{key}"), value);
             lines.push(format!("{name}={}", if is_enabled { "yes" } else { "no" }));
@@ -193,7 +212,7 @@ fn parse_route(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) -> Opt
     let mut route = Route::default();
     for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
         match key.as_str() {
-            "to" if matches!(value.as_text(), Some("default" | "0.0.0.0/0" | "::/0")) => {}
+            "to" if matches!(value.as_text(), Some("default" | "0.0.0.0" | "0.0.0.0/0" | "::" | "::/0")) => {}
             "to" => route.to = Some(reader.parse_network("routes.to", value)?),
             "via" => route.via = Some(reader.parse_address("routes.via", value)?),
             "from" => route.from = Some(reader.parse_address("routes.from", value)?),
