@@ -1,28 +1,37 @@
 //! Finds places in a Rust file where a small change alters the behaviour, and writes the change next to the
 //! original code.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use proc_macro2::Span;
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
-use syn::{Attribute, BinOp, Block, Expr, Lit, Signature, Stmt, UnOp};
+use syn::{Attribute, BinOp, Block, Expr, ExprCall, Lit, Signature, Stmt, UnOp};
 
 /// Placeholder in the code of a mutation. The call that checks whether the mutation is switched on replaces it.
 const SWITCH_PLACEHOLDER: &str = "MUTATION_IS_ON";
+/// The functions that flush what their one argument names.
+const FLUSH_FUNCTIONS: [&str; 3] = ["flush_file", "flush_file_system", "sync_parent"];
+/// The function that adds a flush to a plan.
+const PLANNED_FLUSH_FUNCTION: &str = "add_flush";
 
-/// One possible change to a file.
+/// One possible change to a file. Its code surrounds the original code, so changes may be nested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mutation {
     /// Path relative to the repository.
     pub file: String,
-    /// The changed lines; the end is exclusive.
-    pub lines: Range<usize>,
+    /// The first changed line.
+    pub line: usize,
     /// Describes the change to people.
     pub description: String,
-    /// The bytes of the file that the new code replaces.
-    pub byte_range: Range<usize>,
-    replacement: String,
+    /// Whether the change leaves out a flush to the disk.
+    pub removes_flush: bool,
+    /// The bytes of the original code.
+    byte_range: Range<usize>,
+    /// The code to insert before and after them.
+    insertions: [String; 2],
 }
 
 /// Finds the mutations of a file, and the names of the modules that it declares in other files. Tests are left
@@ -36,16 +45,25 @@ pub fn find_mutations(file: &str, text: &str) -> syn::Result<(Vec<Mutation>, Vec
     Ok((finder.mutations, finder.modules))
 }
 
-/// Writes mutations into the text, each with its number. They must not overlap.
+/// Writes mutations into the text, each with its number. Also returns the bytes that each number takes up.
 #[must_use]
-pub fn apply_mutations(text: &str, mutations: &[(usize, &Mutation)]) -> String {
-    let (mut text, mut mutations) = (text.to_owned(), mutations.to_vec());
-    mutations.sort_by_key(|(_, mutation)| mutation.byte_range.start);
-    for (number, mutation) in mutations.into_iter().rev() {
-        let code = mutation.replacement.replace(SWITCH_PLACEHOLDER, &format!("model::mutation_is_on({number})"));
-        text.replace_range(mutation.byte_range.clone(), &code);
+pub fn apply_mutations(text: &str, mutations: &[(usize, &Mutation)]) -> (String, BTreeMap<usize, Range<usize>>) {
+    let mut outermost_first = mutations.to_vec();
+    outermost_first.sort_by_key(|(_, mutation)| Reverse(mutation.byte_range.len()));
+    // At one offset, inner mutations end before outer ones, and outer ones begin before inner ones.
+    let ends = outermost_first.iter().rev().map(|(number, one)| (one.byte_range.end, *number, &one.insertions[1]));
+    let starts = outermost_first.iter().map(|(number, one)| (one.byte_range.start, *number, &one.insertions[0]));
+    let mut insertions: Vec<_> = ends.chain(starts).collect();
+    insertions.sort_by_key(|(offset, ..)| *offset);
+    let (mut changed, mut ranges, mut copied) = (String::new(), BTreeMap::new(), 0);
+    for (offset, number, code) in insertions {
+        changed += &text[copied..offset];
+        copied = offset;
+        let range = ranges.entry(number).or_insert(changed.len()..changed.len());
+        changed += &code.replace(SWITCH_PLACEHOLDER, &format!("model::mutation_is_on({number})"));
+        range.end = changed.len();
     }
-    text
+    (changed + &text[copied..], ranges)
 }
 
 struct MutationFinder<'a> {
@@ -60,19 +78,39 @@ impl MutationFinder<'_> {
         &self.text[part.span().byte_range()]
     }
 
-    fn add_mutation(&mut self, span: Span, byte_range: Range<usize>, change: String, replacement: String) {
-        let lines = span.start().line..span.end().line + 1;
-        let description = change.split_whitespace().collect::<Vec<_>>().join(" ");
-        self.mutations.push(Mutation { file: self.file.into(), lines, description, byte_range, replacement });
+    fn add_mutation(&mut self, span: Span, change: &str, before: &str, after: &str) {
+        self.mutations.push(Mutation {
+            file: self.file.into(),
+            line: span.start().line,
+            description: change.split_whitespace().collect::<Vec<_>>().join(" "),
+            removes_flush: false,
+            byte_range: span.byte_range(),
+            insertions: [before, after].map(str::to_owned),
+        });
+    }
+
+    /// Adds the mutation that leaves out a call, if it flushes. The arguments are still evaluated.
+    fn add_flush_removal(&mut self, call: &ExprCall) {
+        let function = self.source_text(&call.func);
+        let (before, after) = match function.rsplit("::").next().unwrap_or(function) {
+            name if FLUSH_FUNCTIONS.contains(&name) => (format!("model::skip_flush_if({SWITCH_PLACEHOLDER}, "), ")"),
+            PLANNED_FLUSH_FUNCTION => (format!("(if {SWITCH_PLACEHOLDER} {{ |_: &mut _| () }} else {{ "), " })"),
+            _ => return,
+        };
+        self.add_mutation(call.func.span(), &format!("no {}", self.source_text(call)), &before, after);
+        self.mutations.last_mut().expect("a mutation was just added").removes_flush = true;
     }
 
     /// Adds a mutation that evaluates `changed` in place of an expression. If the expression has the type `()`,
     /// `changed` must have it too.
     fn add_replacement(&mut self, expression: &Expr, changed: &str) {
-        let original = self.source_text(expression);
-        let change = format!("{original} => {changed}");
-        let code = format!("(if {SWITCH_PLACEHOLDER} {{ {changed} }} else {{ {original} }})");
-        self.add_mutation(expression.span(), expression.span().byte_range(), change, code);
+        let change = format!("{} => {changed}", self.source_text(expression));
+        self.add_mutation(
+            expression.span(),
+            &change,
+            &format!("(if {SWITCH_PLACEHOLDER} {{ {changed} }} else {{ "),
+            " })",
+        );
     }
 
     /// Adds mutations that return from the function at once. Returns false if the function is left out.
@@ -85,22 +123,16 @@ impl MutationFinder<'_> {
             output if output.starts_with("-> Result<()") => &["Ok(())"],
             _ => &[],
         };
-        let open = body.brace_token.span.open();
         for value in values {
-            let code = format!(" if {SWITCH_PLACEHOLDER} {{ return {value}; }}");
-            self.add_mutation(
-                open,
-                open.byte_range().end..open.byte_range().end,
-                format!("return {value} at once"),
-                code,
-            );
+            let after = format!(" if {SWITCH_PLACEHOLDER} {{ return {value}; }}");
+            self.add_mutation(body.brace_token.span.open(), &format!("return {value} at once"), "", &after);
         }
         true
     }
 
-    fn add_binary_mutations(&mut self, whole: &Expr, left: &Expr, admin: &BinOp, right: &Expr) {
+    fn add_binary_mutations(&mut self, whole: &Expr, left: &Expr, operator: &BinOp, right: &Expr) {
         let (left_source, right_source) = (self.source_text(left).to_owned(), self.source_text(right).to_owned());
-        let other = match admin {
+        let other = match operator {
             BinOp::Eq(_) => "!=",
             BinOp::Ne(_) => "==",
             BinOp::Lt(_) => "<=",
@@ -154,11 +186,10 @@ impl<'ast> Visit<'ast> for MutationFinder<'_> {
             Expr::If(conditional) if !has_let(&conditional.cond) => self.add_replacement(&conditional.cond, "false"),
             Expr::Call(call) if self.source_text(&call.func) == "Some" => {
                 // A block around the expression would end the lifetime of temporaries that it borrows.
-                let original = self.source_text(expression);
-                let (change, code) =
-                    (format!("{original} => None"), format!("{original}.filter(|_| !{SWITCH_PLACEHOLDER})"));
-                self.add_mutation(expression.span(), expression.span().byte_range(), change, code);
+                let change = format!("{} => None", self.source_text(expression));
+                self.add_mutation(expression.span(), &change, "", &format!(".filter(|_| !{SWITCH_PLACEHOLDER})"));
             }
+            Expr::Call(call) => self.add_flush_removal(call),
             _ => {}
         }
         visit::visit_expr(self, expression);
@@ -172,9 +203,8 @@ impl<'ast> Visit<'ast> for MutationFinder<'_> {
                 _ => false,
             };
             if is_effect {
-                let original = self.source_text(expression);
-                let (change, code) = (format!("no {original}"), format!("if !{SWITCH_PLACEHOLDER} {{ {original}; }}"));
-                self.add_mutation(expression.span(), expression.span().byte_range(), change, code);
+                let change = format!("no {}", self.source_text(expression));
+                self.add_mutation(expression.span(), &change, &format!("if !{SWITCH_PLACEHOLDER} {{ "), "; }");
             }
         }
         visit::visit_stmt(self, statement);
@@ -247,6 +277,17 @@ mod tests {
     }
 
     #[test]
+    fn flush_is_removed_but_its_argument_is_evaluated() {
+        let text = "fn f() -> R { flush::flush_file(&create()?) }";
+        let (found, _) = find_mutations("f.rs", text).unwrap();
+        assert!(found.len() == 1 && found[0].removes_flush, "{found:?}");
+        assert_eq!(
+            apply_mutations(text, &[(7, &found[0])]).0,
+            "fn f() -> R { model::skip_flush_if(model::mutation_is_on(7), flush::flush_file)(&create()?) }"
+        );
+    }
+
+    #[test]
     fn conditions_with_let_are_not_replaced() {
         assert_eq!(describe_mutations("if let Some(x) = y && x < z {}"), ["x < z => x <= z"]);
     }
@@ -259,14 +300,17 @@ mod tests {
     }
 
     #[test]
-    fn mutations_are_written_beside_the_original() {
+    fn nested_mutations_are_written_around_the_original() {
         let text = "fn ü(a: u8) -> bool { a > 1 }";
         let (found, _) = find_mutations("f.rs", text).unwrap();
-        let chosen: Vec<_> = found.iter().enumerate().filter(|(number, _)| [0, 2].contains(number)).collect();
+        let chosen: Vec<_> = found.iter().enumerate().filter(|(number, _)| [0, 2, 3].contains(number)).collect();
+        let (changed, ranges) = apply_mutations(text, &chosen);
+        let inner = "(if model::mutation_is_on(3) { 0 } else { 1 })";
+        let outer = format!("(if model::mutation_is_on(2) {{ a >= 1 }} else {{ a > {inner} }})");
         assert_eq!(
-            apply_mutations(text, &chosen),
-            "fn ü(a: u8) -> bool { if model::mutation_is_on(0) { return true; } \
-             (if model::mutation_is_on(2) { a >= 1 } else { a > 1 }) }"
+            changed,
+            format!("fn ü(a: u8) -> bool {{ if model::mutation_is_on(0) {{ return true; }} {outer} }}")
         );
+        assert_eq!([2, 3].map(|number| &changed[ranges[&number].clone()]), [&outer, inner]);
     }
 }
