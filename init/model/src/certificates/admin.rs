@@ -146,6 +146,7 @@ mod tests {
         let error = AdminKey::parse("sk-ssh-ed25519@openssh.com AAAA").unwrap_err();
         assert_eq!(error, AdminKeyError::UnsupportedType("sk-ssh-ed25519@openssh.com".into()));
         assert_eq!(AdminKey::parse("ssh-ed25519"), Err(AdminKeyError::Malformed));
+        assert_eq!(AdminKey::parse(&format!("from=\"192.0.2.1\" {ED25519}")), Err(AdminKeyError::Malformed));
         let mislabelled = ED25519.replace("ssh-ed25519 ", "ecdsa-sha2-nistp256 ");
         assert_eq!(AdminKey::parse(&mislabelled), Err(AdminKeyError::Damaged("ecdsa-sha2-nistp256".into())));
     }

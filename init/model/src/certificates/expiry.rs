@@ -120,7 +120,15 @@ mod tests {
             assert_eq!(week.state_at(at, stagger), ValidityState::Due);
         }
         assert_eq!(week.state_at(now - BACKDATE - 1, 0), ValidityState::NotYetValid);
+        assert_eq!(week.state_at(now - BACKDATE, 0), ValidityState::Good);
+        assert_eq!(week.state_at(now + 7 * DAY, 0), ValidityState::Due);
         assert_eq!(week.state_at(now + 7 * DAY + 1, 0), ValidityState::Expired);
+    }
+
+    #[test]
+    fn stagger_moves_the_renewal_by_up_to_a_thirtieth() {
+        let validity = Validity { not_before: DAY, not_after: 31 * DAY };
+        assert_eq!([0, 85, 255].map(|stagger| validity.renew_at(stagger)), [21 * DAY, 21 * DAY - DAY / 3, 20 * DAY]);
     }
 
     #[test]
@@ -154,11 +162,12 @@ mod tests {
         let certificates = [
             certificate("ca", true, None),
             certificate("a", false, Some(10)),
+            certificate("just due", false, Some(20)),
             certificate("b", false, Some(30)),
             certificate("unreadable", false, None),
         ];
         let (due, next) = schedule_renewals(20, &certificates);
-        assert_eq!(due.iter().map(|leaf| leaf.name.as_str()).collect::<Vec<_>>(), ["a", "unreadable"]);
+        assert_eq!(due.iter().map(|leaf| leaf.name.as_str()).collect::<Vec<_>>(), ["a", "just due", "unreadable"]);
         assert_eq!(next, Some(30));
     }
 

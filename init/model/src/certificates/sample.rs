@@ -13,13 +13,13 @@ use crate::certificates::{UnixSeconds, Validity};
 
 /// Returns a signing request (DER) for `spec` with a new key. `change` can alter it before it is signed.
 pub fn build_signing_request(spec: &CertificateSpec, change: impl FnOnce(&mut CertificateParams)) -> Vec<u8> {
-    let mut params = convert_subject(spec);
-    params.subject_alt_names = spec.names.iter().map(convert_san).collect();
+    let mut params = convert_spec(spec);
     change(&mut params);
     params.serialize_request(&KeyPair::generate().unwrap()).unwrap().der().to_vec()
 }
 
-fn convert_subject(spec: &CertificateSpec) -> CertificateParams {
+/// Returns parameters with the subject and the alternative names of `spec`.
+pub(super) fn convert_spec(spec: &CertificateSpec) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     for organization in &spec.organizations {
@@ -29,6 +29,7 @@ fn convert_subject(spec: &CertificateSpec) -> CertificateParams {
         params.distinguished_name.push(DnType::CustomDnType(UID_OID.into()), uid.as_str());
     }
     params.distinguished_name.push(DnType::CommonName, spec.common_name.as_str());
+    params.subject_alt_names = spec.names.iter().map(convert_san).collect();
     params
 }
 
@@ -60,10 +61,14 @@ impl TestAuthority {
         TestAuthority { certificate, issuer: Issuer::new(params, key), now }
     }
 
+    /// Returns the authority's private key, PEM.
+    pub fn private_key(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+
     /// Issues a certificate for `spec` and a public key (SubjectPublicKeyInfo, DER). Returns PEM.
     pub fn issue(&self, spec: &CertificateSpec, spki: &[u8]) -> String {
-        let mut params = convert_subject(spec);
-        params.subject_alt_names = spec.names.iter().map(convert_san).collect();
+        let mut params = convert_spec(spec);
         params.extended_key_usages = match spec.purpose {
             ExtendedKeyUsage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
             ExtendedKeyUsage::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],

@@ -109,9 +109,11 @@ pub fn check_node_requests(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P384_SHA384, SanType};
+    use rcgen::{
+        Attribute, CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P384_SHA384, SanType, SigningKey,
+    };
 
-    use crate::certificates::sample::build_signing_request;
+    use crate::certificates::sample::{build_signing_request, convert_spec};
     use crate::certificates::signing_request::*;
 
     const NODE: &str = "one";
@@ -201,6 +203,68 @@ mod tests {
         let last = forged.len() - 1;
         forged[last] ^= 1;
         assert!(check_signing_request(&forged, &client).unwrap_err().contains("own ECDSA P-256 key"));
+    }
+
+    #[test]
+    fn subject_with_a_unit_for_its_organization_is_rejected() {
+        let [(_, client), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
+        let request = build_signing_request(&CertificateSpec { organizations: vec![], ..client.clone() }, |params| {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, "system:nodes");
+        });
+        assert!(check_signing_request(&request, &client).unwrap_err().starts_with("expected the subject"));
+    }
+
+    #[test]
+    fn request_with_an_extension_beside_its_names_is_rejected() {
+        let [_, (_, serving), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
+        let request =
+            build_signing_request(&serving, |params| params.key_usages.push(rcgen::KeyUsagePurpose::KeyCertSign));
+        assert_eq!(
+            check_signing_request(&request, &serving).unwrap_err(),
+            "expected the subject's alternative names as the only requested extension"
+        );
+    }
+
+    #[test]
+    fn request_with_a_second_attribute_is_rejected() {
+        let [_, (_, serving), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
+        let set_of_null = Attribute { oid: &[1, 2, 3], values: vec![0x31, 2, 5, 0] };
+        let key = KeyPair::generate().unwrap();
+        let request = convert_spec(&serving).serialize_request_with_attributes(&key, vec![set_of_null]).unwrap();
+        assert_eq!(
+            check_signing_request(request.der(), &serving).unwrap_err(),
+            "expected one list of requested extensions at most, found more attributes"
+        );
+    }
+
+    #[test]
+    fn valid_signature_with_a_wrong_label_is_rejected() {
+        const SHA256: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02";
+        const SHA384: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03";
+        const SHA256_WITH_PARAMETERS: &[u8] = b"\x30\x0c\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02\x05\x00";
+        let [(_, client), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
+        let key = KeyPair::generate().unwrap();
+        let request = convert_spec(&client).serialize_request(&key).unwrap();
+        let info = X509CertificationRequest::from_der(request.der()).unwrap().1.certification_request_info.raw;
+        let mut other_curve = info.to_vec();
+        let spki_start = info.windows(P256_PREFIX.len()).position(|bytes| bytes == P256_PREFIX).unwrap();
+        // The last byte of the curve's OID comes before the three bytes that begin the key's bit string.
+        other_curve[spki_start + P256_PREFIX.len() - 4] ^= 1;
+        let check = |info: &[u8], algorithm: &[u8], unused_bits: u8| {
+            // DER requires that unused bits are zero.
+            let mut signatures = std::iter::repeat_with(|| key.sign(info).unwrap());
+            let signature = signatures.find(|signature| signature[signature.len() - 1] & 1 == 0).unwrap();
+            let header = [3, u8::try_from(signature.len() + 1).unwrap(), unused_bits];
+            let body = [info, algorithm, &header, &signature].concat();
+            let length = u16::try_from(body.len()).unwrap().to_be_bytes();
+            check_signing_request(&[&[0x30, 0x82][..], &length, &body].concat(), &client)
+        };
+        assert_eq!(check(info, SHA256, 0), Ok([P256_PREFIX, key.public_key_raw()].concat()));
+        let rejected = Err("expected a signature by the request's own ECDSA P-256 key".to_owned());
+        assert_eq!(check(info, SHA384, 0), rejected);
+        assert_eq!(check(info, SHA256_WITH_PARAMETERS, 0), rejected);
+        assert_eq!(check(info, SHA256, 1), rejected);
+        assert_eq!(check(&other_curve, SHA256, 0), rejected);
     }
 
     proptest! {

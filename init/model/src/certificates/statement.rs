@@ -170,3 +170,39 @@ impl NodeStatement {
         Ok(statement)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::certificates::DAY;
+    use crate::certificates::statement::*;
+
+    fn sample_statement() -> NodeStatement {
+        let (role, name, node_key) = (NodeRole::Worker, "one".to_owned(), [7; KEY_LENGTH]);
+        NodeStatement { role, name, node_key, not_after: 100 * DAY, signature: [0; SIGNATURE_LENGTH] }
+    }
+
+    #[test]
+    fn statement_describes_only_its_role_name_and_key() {
+        let statement = sample_statement();
+        assert!(statement.describes(NodeRole::Worker, "one", &[7; 32]));
+        assert!(!statement.describes(NodeRole::ControlPlane, "one", &[7; 32]));
+        assert!(!statement.describes(NodeRole::Worker, "two", &[7; 32]));
+        assert!(!statement.describes(NodeRole::Worker, "one", &[8; 32]));
+    }
+
+    #[test]
+    fn longest_file_is_read_back_unless_bytes_follow() {
+        let statement = NodeStatement { name: "a".repeat(MAX_NODE_NAME_LENGTH), ..sample_statement() };
+        let file = statement.encode_file().unwrap();
+        assert_eq!(NodeStatement::parse_file(&file), Ok(statement));
+        assert_eq!(NodeStatement::parse_file(&[file, vec![0]].concat()), Err(DecodeError::TrailingBytes(1)));
+    }
+
+    #[test]
+    fn first_byte_of_the_signature_staggers_the_renewal() {
+        let mut statement = sample_statement();
+        statement.signature[0] = 255;
+        let due = Validity::starting(statement.not_after - STATEMENT_LIFETIME, STATEMENT_LIFETIME).renew_at(255);
+        assert_eq!([due - 1, due].map(|now| statement.state_at(now)), [ValidityState::Good, ValidityState::Due]);
+    }
+}

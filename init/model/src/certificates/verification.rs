@@ -317,7 +317,36 @@ pub fn is_signed_by(subject: &ParsedCertificate, issuer: &ParsedCertificate) -> 
 mod tests {
     use proptest::prelude::*;
 
+    use crate::certificates::sample::{TestAuthority, convert_spec};
     use crate::certificates::verification::*;
+    use crate::certificates::{DAY, profile};
+
+    const NOW: UnixSeconds = 1_800_000_000;
+
+    #[test]
+    fn authority_needs_its_key_its_name_and_a_valid_time() {
+        use CertificateAuthority::{Cluster, Etcd};
+        let [own, other] = [Cluster; 2].map(|authority| TestAuthority::new(authority, NOW));
+        let find_error = |authority, key: &TestAuthority, now| {
+            verify_authority(authority, own.certificate.as_bytes(), key.private_key().as_bytes(), now).err()
+        };
+        let end = NOW + CertificateAuthority::LIFETIME;
+        assert_eq!(find_error(Cluster, &own, end), None);
+        assert_eq!(find_error(Cluster, &own, end + 1), Some(CertificateError::Expired));
+        assert_eq!(find_error(Cluster, &own, NOW - DAY - 1), Some(CertificateError::NotYetValid));
+        assert_eq!(find_error(Cluster, &other, NOW), Some(CertificateError::WrongKey));
+        assert_eq!(find_error(Etcd, &own, NOW), Some(CertificateError::Mismatch("common name".into())));
+    }
+
+    #[test]
+    fn leaf_and_authority_cannot_stand_in_for_each_other() {
+        let [(_, spec), ..] = profile::build_node_specs("one", [192, 0, 2, 11].into(), &[7; 32]);
+        let leaf = convert_spec(&spec).self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        let result = verify_authority_certificate(spec.authority, leaf.as_bytes(), NOW);
+        assert_eq!(result, Err(CertificateError::WrongBasicConstraints));
+        let authority = parse_certificate(TestAuthority::new(spec.authority, NOW).certificate.as_bytes()).unwrap();
+        assert_eq!(verify_leaf(&authority, &authority, &spec, NOW), Err(CertificateError::WrongBasicConstraints));
+    }
 
     #[test]
     fn text_without_a_certificate_is_unreadable() {

@@ -65,6 +65,16 @@ mod tests {
     }
 
     #[test]
+    fn every_planned_directory_is_observed() {
+        let observed_paths = list_observed_paths(&joining_node());
+        for step in plan_join(&joining_node(), &ObservedFiles::default(), 1_800_000_000).unwrap() {
+            if let PlanStep::Directory { path, .. } = step {
+                assert!(observed_paths.contains(&path), "{path}");
+            }
+        }
+    }
+
+    #[test]
     fn leftover_temp_file_of_a_key_is_removed() {
         let observed_paths = list_observed_paths(&joining_node());
         let temp_file = "/etc/kubernetes/pki/.sa.key.kubeboot-new";

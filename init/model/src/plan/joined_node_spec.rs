@@ -257,7 +257,10 @@ impl JoinedNodePlanner<'_> {
         match statement.verify(&cluster_id, &identity_key, self.now) {
             Err(statement::StatementError::Expired { .. }) => Some(CertificateError::Expired),
             Err(statement::StatementError::NotYetValid) => Some(CertificateError::NotYetValid),
-            Err(error) => Some(CertificateError::Mismatch(error.to_string())),
+            Err(statement::StatementError::InvalidSignature) => {
+                Some(CertificateError::Mismatch("signature".to_owned()))
+            }
+            Err(statement::StatementError::NotAWorker) => Some(CertificateError::Mismatch("role".to_owned())),
             Ok(()) => (statement.state_at(self.now) == ValidityState::Due).then_some(CertificateError::RenewalDue),
         }
     }

@@ -309,3 +309,6 @@ impl StateError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

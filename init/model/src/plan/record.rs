@@ -243,6 +243,16 @@ mod tests {
     }
 
     #[test]
+    fn cluster_record_with_another_format_or_id_is_rejected() {
+        let find_error = |record: ClusterRecord| ClusterRecord::parse(record.to_json().as_bytes()).unwrap_err();
+        assert_eq!(find_error(ClusterRecord { format: 2, ..signed_record() }), "expected format 1, found 2");
+        assert_eq!(
+            find_error(ClusterRecord { id: "01".into(), ..signed_record() }),
+            "its id is not 32 hexadecimal digits"
+        );
+    }
+
+    #[test]
     fn endpoints_are_sorted_bounded_and_read_back() {
         let servers = (0..40u8).rev().map(|n| SocketAddr::from(([10, 0, 0, n / 2], 6443)));
         let record = ApiEndpoints::new(servers);

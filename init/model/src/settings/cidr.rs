@@ -77,7 +77,7 @@ impl FromStr for Cidr {
         let expected = || "an address block such as 10.244.0.0/16".to_owned();
         let (address, prefix) = text.split_once('/').ok_or_else(expected)?;
         let address: IpAddr = address.parse().map_err(|_| expected())?;
-        if prefix.is_empty() || !prefix.bytes().all(|b| b.is_ascii_digit()) {
+        if !prefix.bytes().all(|b| b.is_ascii_digit()) {
             return Err(expected());
         }
         let prefix: u8 = prefix.parse().map_err(|_| expected())?;
@@ -116,11 +116,13 @@ mod tests {
         assert!("10.0.0.0/33".parse::<Cidr>().is_err());
         assert!("10.0.0.0/+8".parse::<Cidr>().is_err());
         assert!("10.0.0.0".parse::<Cidr>().is_err());
+        assert!("10.0.0.0/".parse::<Cidr>().is_err());
     }
 
     #[test]
     fn blocks_know_their_overlaps_and_addresses() {
         assert!(cidr("10.0.0.0/8").overlaps(&cidr("10.96.0.0/16")));
+        assert!(cidr("10.96.0.0/16").overlaps(&cidr("10.0.0.0/8")));
         assert!(!cidr("10.244.0.0/16").overlaps(&cidr("10.96.0.0/16")));
         assert!(!cidr("::/0").overlaps(&cidr("0.0.0.0/0")));
         assert_eq!(cidr("10.96.0.0/16").nth(10), Some("10.96.0.10".parse().expect("address")));

@@ -130,4 +130,11 @@ kubeboot:
         assert!(!text.contains("secret-in") && !text.contains("kb1s") && !text.contains("MHcCAQ"), "{text}");
         insta::assert_snapshot!(text);
     }
+
+    #[test]
+    fn description_of_all_settings_leaves_out_those_of_the_os() {
+        let described = describe_settings(&Settings::default(), &BTreeMap::new());
+        assert!(described.iter().any(|setting| setting.key == "role" && setting.origin == "the default"));
+        assert!(described.iter().all(|setting| !setting.key.starts_with("os.")), "{described:?}");
+    }
 }

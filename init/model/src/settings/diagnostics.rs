@@ -164,3 +164,28 @@ pub fn quote_input(text: &str) -> String {
     shown.push('"');
     shown
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::settings::diagnostics::*;
+
+    #[test]
+    fn long_texts_are_cut_and_end_with_an_ellipsis() {
+        assert_eq!(sanitize_text(&"a".repeat(300)), "a".repeat(300));
+        assert_eq!(sanitize_text(&"a".repeat(301)), "a".repeat(300) + "…");
+        assert_eq!(quote_input(&"a".repeat(60)), format!("\"{}\"", "a".repeat(60)));
+        assert_eq!(quote_input(&"a".repeat(61)), format!("\"{}…\"", "a".repeat(60)));
+    }
+
+    #[test]
+    fn quoting_escapes_only_quotes_and_invisible_characters() {
+        assert_eq!(quote_input("Ann's Küche"), "\"Ann's Küche\"");
+        assert_eq!(quote_input("\"a\n\u{1b}\u{200b}"), r#""\"a\n\u{1b}\u{200b}""#);
+    }
+
+    #[test]
+    fn warning_replaces_control_characters() {
+        let warning = SettingWarning { origin: Origin::from_source(Source::Manual), text: "a\u{1b}[2J\n".to_owned() };
+        assert_eq!(warning.to_string(), "a?[2J? (given by hand)");
+    }
+}

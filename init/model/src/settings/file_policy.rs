@@ -312,4 +312,35 @@ mod tests {
         assert!(matches!(check_file("/etc/sysctl.d/k8s", b""), Some(FileRejection::ReadElsewhere(_))));
         assert!(matches!(check_file("/etc/sysctl.conf", b""), Some(FileRejection::ReadElsewhere(_))));
     }
+
+    #[test]
+    fn path_may_have_at_most_1024_bytes() {
+        let longest = format!("{:a<1024}", "/etc/");
+        assert_eq!(check_file(&longest, b""), None);
+        assert_eq!(check_file(&(longest + "a"), b""), Some(FileRejection::OutsideEtc));
+    }
+
+    #[test]
+    fn rules_apply_only_to_their_own_paths_and_contents() {
+        let network = "network:\n  version: 2\n";
+        for (path, contents, rejection) in [
+            ("/etc/hostname", "", Some(FileRejection::WrittenByKubeboot)),
+            ("/etc/hostnames", "", None),
+            ("/etc/modules", "", Some(FileRejection::ReadElsewhere("/etc/modules-load.d/local.conf"))),
+            ("/etc/sysctl.d/a/b.conf", "", Some(FileRejection::ReadElsewhere("a file whose name ends in .conf"))),
+            ("/etc/modules-load.d/x.conf", "kernel.modprobe", None),
+            ("/etc/cloud/cloud.cfg.d/9.cfg", network, Some(FileRejection::NetworkConfig)),
+            ("/etc/cloud/cloud.cfg.d/9.cfg", "network: {config: disabled}\n", None),
+            ("/etc/cloud/cloud.cfg.d/9.cfg", "preserve_hostname: true\n", None),
+            ("/etc/app.yaml", network, None),
+        ] {
+            assert_eq!(check_file(path, contents.as_bytes()), rejection, "{path}: {contents}");
+        }
+    }
+
+    #[test]
+    fn sysctl_comments_and_empty_lines_are_skipped() {
+        let sysctls: Vec<_> = parse_sysctls("# a.b = 1\n\n ; c.d = 2\nvm.swappiness = 3\n").collect();
+        assert_eq!(sysctls, [("vm/swappiness".to_owned(), "3")]);
+    }
 }

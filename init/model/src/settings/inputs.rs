@@ -200,3 +200,72 @@ fn merge_lists<T>(merged: &mut Option<(Origin, Vec<T>)>, added: Option<(Origin, 
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::settings::inputs::*;
+
+    fn fragment_with_name(source: &Source, name: &str) -> Fragment {
+        let mut fragment = Fragment::empty(source.clone());
+        let value = InputValue::Text(Zeroizing::new(name.to_owned()));
+        fragment.values.insert("name", SourcedValue { origin: Origin::from_source(source.clone()), value });
+        fragment
+    }
+
+    fn user_data(file: &str) -> Source {
+        Source::UserData { file: file.to_owned() }
+    }
+
+    #[test]
+    fn higher_source_wins_even_if_it_is_read_later() {
+        let sources = [
+            Source::Manual,
+            Source::Credential { name: "kubeboot.config".to_owned() },
+            Source::KernelCommandLine,
+            user_data("vdb, user-data"),
+            Source::Baked,
+            Source::Cluster,
+            Source::Default,
+        ];
+        for (higher, lower) in sources.iter().zip(&sources[1..]) {
+            let merged = Inputs::merge(vec![fragment_with_name(lower, "a"), fragment_with_name(higher, "b")]);
+            assert_eq!(&merged.values["name"].origin.source, higher);
+        }
+    }
+
+    #[test]
+    fn only_different_values_on_different_volumes_conflict() {
+        for (file, name, conflicts) in
+            [("vdc, user-data", "b", 1), ("vdc, user-data", "a", 0), ("vdb, vendor-data", "b", 0)]
+        {
+            let first = fragment_with_name(&user_data("vdb, user-data"), "a");
+            let merged = Inputs::merge(vec![first, fragment_with_name(&user_data(file), name)]);
+            assert_eq!(merged.problems.len(), conflicts, "{file}: {name}");
+        }
+    }
+
+    #[test]
+    fn long_not_applied_list_is_cut_after_its_first_name() {
+        let describe = |names: &[&str]| {
+            let mut fragment = Fragment::empty(Source::Baked);
+            for name in names {
+                fragment.add_not_applied(name);
+            }
+            fragment.not_applied_warning().unwrap().text
+        };
+        let fitting = "b".repeat(MAX_NOT_APPLIED_LENGTH - "not applied: a".len());
+        assert_eq!(describe(&["a", &fitting]), format!("not applied: a, {fitting}"));
+        assert_eq!(describe(&["aa", &fitting]), "not applied: aa and 1 more");
+        let long = "a".repeat(MAX_NOT_APPLIED_LENGTH + 1);
+        assert_eq!(describe(&[&long, "b", "c"]), format!("not applied: {long} and 2 more"));
+    }
+
+    #[test]
+    fn not_applied_names_beyond_the_limit_are_only_counted() {
+        let mut fragment = Fragment::empty(Source::Baked);
+        for number in 0..=MAX_NOT_APPLIED_LENGTH {
+            fragment.add_not_applied(&number.to_string());
+        }
+        assert_eq!(fragment.not_applied[MAX_NOT_APPLIED_LENGTH - 1..], ["199", ""]);
+    }
+}

@@ -340,12 +340,16 @@ mod tests {
         assert_eq!(find_nearest_key("admins"), Some("admin"));
         assert_eq!(find_nearest_key("extra-sans"), Some("api.extra-sans"));
         assert_eq!(find_nearest_key("quux"), None);
+        // A name of three letters may be one edit away, and the missing group is that edit.
+        assert_eq!(find_nearest_key("mtu"), Some("network.mtu"));
+        assert_eq!(find_nearest_key("mut"), None);
         assert_eq!(find_nearest_key(&"x".repeat(100_000)), None);
     }
 
     #[test]
     fn misspelt_kubeboot_differs_from_other_programs() {
-        for word in ["kubeboot", "Kubeboot", "kubebot", "kube-boot", "kubboot", "kubeobot", "kubboott"] {
+        for word in ["kubeboot", "Kubeboot", "kubebot", "kube-boot", "kubboot", "kubeobot", "kubboott", "kubeboot«»"]
+        {
             assert!(is_nearly_kubeboot(word), "{word}");
         }
         for word in ["kubelet", "kubeadm", "kubectl", "kube", "boot", "reboot", "kubernetes", ""] {

@@ -277,6 +277,14 @@ mod tests {
     }
 
     #[test]
+    fn lists_are_shown_and_only_urls_are_masked() {
+        let describe = |key, items: &[&str]| format_value(&mask_passwords(key, items.into()));
+        assert_eq!(describe("admin", &[]), "empty");
+        assert_eq!(describe("admin", &["ann@desk", "bob"]), r#""ann@desk", "bob""#);
+        assert_eq!(describe("registry.mirrors", &["http://ann@m"]), r#""http://***@m""#);
+    }
+
+    #[test]
     fn proxy_passwords_are_not_shown() {
         let first = validate_values(&[("http-proxy", text_value("http://ann:secret@p:1"))]);
         let mirrors = InputValue::Map([("docker.io".to_owned(), vec!["https://ann:secret@m".to_owned()])].into());

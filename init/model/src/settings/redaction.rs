@@ -92,6 +92,7 @@ mod tests {
                 token.replace('-', "–"),
                 token.replace('-', " - "),
                 token[5..].to_owned(),
+                token[5..].to_lowercase(),
                 token.replace('-', ""),
                 token[..token.len() - 7].to_owned(),
                 format!("--token={}", token.as_str()),
@@ -102,6 +103,7 @@ mod tests {
         assert_eq!(detect_secret("-----BEGIN OPENSSH PRIVATE KEY-----"), Some("a private key"));
         let random = "MHcCAQEEIOd1u8Yk3vXw9r3ZqLk2m0pQ";
         assert!(detect_secret(random).is_some() && detect_secret(&random[1..]).is_none());
+        assert_eq!(detect_secret("MHcCAQEE+Od1u8Yk/vXw9r3Z_Lk2m0pQ"), Some("a long random text"));
     }
 
     #[test]
@@ -113,7 +115,10 @@ mod tests {
             "kb1c.example.org",
             "kbps-limit",
             "stage-nodes-group-alpha",
+            "grün-früh-spät-süd1-süd2",
             "0123456789abcdef0123456789abcdef",
+            "0123456789ABCDEF0123456789ABCDEF",
+            "RotateKubeletServerCertificateSoon",
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIDtqGXr0WDGZqFbDkGWqIRWHGSfDQHpRq4gsqY9gNyL9 ann@desk",
             "node-role.kubernetes.io/control-plane:NoSchedule",
             "/etc/systemd/system/kubelet.service.d/10-proxy.conf",
@@ -123,10 +128,21 @@ mod tests {
     }
 
     #[test]
+    fn token_is_recognized_by_its_prefix_or_capital_groups() {
+        for token in ["7KQ2M-X9D4T-B3WZ8-H5N6R-C1VJ0", "kb1s-7kq2m", "kb1w - 7kq2m", "kblc-7kq2m", "KBIS_7KQ2M"] {
+            assert!(contains_token(token), "{token}");
+        }
+        for plain in ["stage-nodes-group-alpha-three", "kb1s-7kq2", "kb1s…token", "kb1server1", "kb1x-7kq2m"] {
+            assert!(!contains_token(plain), "{plain}");
+        }
+    }
+
+    #[test]
     fn redaction_removes_only_the_secret() {
         let token = Seed::new(*b"kubeboot is fine").to_text();
         let message = format!("error: unexpected argument '{}' found\n\nUsage: kubeboot init\n", token.as_str());
         let shown = redact_message(&message);
         assert_eq!(shown, "error: unexpected argument '(a token, which is not shown)' found\n\nUsage: kubeboot init\n");
+        assert_eq!(redact_message("found kb1s-7kq2m here"), "found (a token, which is not shown) here");
     }
 }

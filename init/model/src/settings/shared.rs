@@ -194,6 +194,7 @@ mod tests {
             (good.replace("vxlan", "token-ring"), "token-ring"),
             (good.replace("[network]", "[network]\nmtu = 10"), "network.mtu"),
             ("#".repeat(MAX_BYTES + 1), "at most 8192 bytes"),
+            ("#".repeat(MAX_BYTES), "do not say their format"),
         ];
         for (text, expected) in cases {
             let reason = parse_toml(&text).expect_err(&text);
@@ -212,7 +213,7 @@ mod tests {
         }
         let allow_from = vec!["192.168.0.0/16".parse().unwrap()];
         let network = NetworkSettings { backend: NetworkBackend::HostGw, mtu: Some(1450), allow_from };
-        let cluster = Settings { network, ..Settings::default() };
+        let cluster = Settings { network, proxy_mode: KubeProxyMode::None, addons: Vec::new(), ..Settings::default() };
         let (merged, differences) = parse_valid(&render_toml(&cluster)).apply_to(&own);
         let difference_texts: Vec<String> = differences.iter().map(ToString::to_string).collect();
         assert_eq!(
@@ -225,7 +226,11 @@ mod tests {
         );
         assert_eq!(merged.settings.network.allow_from, cluster.network.allow_from);
         let own_without_mtu = PinnedSettings { format: 1, settings: Settings::default(), origins: Default::default() };
-        assert_eq!(parse_valid(&render_toml(&cluster)).apply_to(&own_without_mtu).0.settings.network.mtu, Some(1450));
+        let (with_cluster_mtu, _) = parse_valid(&render_toml(&cluster)).apply_to(&own_without_mtu);
+        assert_eq!(with_cluster_mtu.settings.network.mtu, Some(1450));
+        assert_eq!(with_cluster_mtu.origins[MTU_KEY].source, Source::Cluster);
+        assert_eq!(merged.settings.addons, cluster.addons);
+        assert_eq!(merged.settings.proxy_mode, cluster.proxy_mode);
         assert_eq!(merged.settings.name.as_deref(), Some("w-1"));
         assert_eq!(merged.origins["proxy.mode"].source, Source::Cluster);
         assert_eq!(merged.origins[MTU_KEY].source, Source::KernelCommandLine);

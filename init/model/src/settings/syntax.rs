@@ -197,7 +197,7 @@ fn begins_with_type(blob: &[u8], kind: &str) -> bool {
 /// One or more certificates in PEM form, and no other PEM objects.
 pub fn is_pem_certificate(text: &str) -> bool {
     let mut count = 0;
-    for pem in x509_parser::pem::Pem::iter_from_buffer(text.as_bytes()).take(64) {
+    for pem in x509_parser::pem::Pem::iter_from_buffer(text.as_bytes()) {
         match pem {
             Ok(pem) if pem.label == "CERTIFICATE" && pem.parse_x509().is_ok() => count += 1,
             _ => return false,
@@ -222,10 +222,15 @@ mod tests {
         let longest = ["a"; 127].join(".");
         assert!(is_dns_name(&longest) && !is_dns_name(&(longest + "a")));
         assert!(!is_node_name("-a") && !is_node_name(&"a.".repeat(40)));
+        let longest_name = ["a"; 32].join(".");
+        assert!(!is_node_name("a-") && is_node_name(&longest_name) && !is_node_name(&(longest_name + "a")));
+        assert!(is_no_proxy_entry("*") && is_no_proxy_entry("*.Example.org") && !is_no_proxy_entry("**"));
         assert!(is_san("*.example.org") && is_san("::1") && !is_san("*") && !is_san("a_b"));
         assert!(is_host("10.0.0.1:7440") && is_host("[fd00::1]:7440") && is_host("fd00::1") && is_host("cp-1:7440"));
         assert!(!is_host("a_b:7440") && !is_host("cp-1:0") && !is_host("cp-1:99999") && !is_host("a b"));
+        assert!(!is_host("cp-1:+7440"));
         assert!(is_device_name("ttyS1") && !is_device_name("../sda") && !is_device_name(""));
+        assert!(is_device_name(&"a".repeat(32)) && !is_device_name(&"a".repeat(33)));
         assert!(is_log_level("debug") && is_log_level("mesh=warn"));
         assert!(!is_log_level("loud") && !is_log_level("meshes=debug") && !is_log_level("mesh=") && !is_log_level(""));
     }
@@ -258,13 +263,16 @@ mod tests {
         assert!(is_label_key("topology.kubernetes.io/zone") && is_label_key("disk") && !is_label_key("/x"));
         assert!(!is_label_key("a/") && !is_label_key("a/-b"));
         assert!(is_label_value("") && is_label_value("a_B.c") && !is_label_value("-a"));
+        assert!(is_label_value(&"a".repeat(63)) && !is_label_value(&"a".repeat(64)));
         assert!(is_taint("a:NoSchedule") && is_taint("x.y/a=b:NoExecute"));
         assert!(!is_taint("a") && !is_taint("a:Sometimes") && !is_taint("=b:NoExecute"));
+        assert!(!is_label_value("a-") && !is_taint("a=-b:NoExecute"));
     }
 
     #[test]
     fn urls_need_http_scheme_and_host() {
         assert!(is_url("https://mirror.example.org:5000/v2") && is_url("http://[fd00::1]:3128"));
+        assert!(is_url("http://[fd00::1]/v2"));
         assert!(
             is_url("http://user:word@proxy:3128")
                 && !is_url("http://a/b\nc")
@@ -287,6 +295,10 @@ mod tests {
     fn masked_url_shows_neither_user_nor_password() {
         assert_eq!(mask_url_credentials("http://ann:pa@ss/w@proxy:3128/x"), "http://***@proxy:3128/x");
         assert_eq!(mask_url_credentials("ann:word@proxy"), "***@proxy");
+        // Only a short word before `://` is a scheme. Any other text may be a part of the login.
+        assert_eq!(mask_url_credentials("httpsxyz://ann@proxy"), "httpsxyz://***@proxy");
+        assert_eq!(mask_url_credentials("swordfish://ann@proxy"), "***@proxy");
+        assert_eq!(mask_url_credentials("ann:pa://ss@proxy"), "***@proxy");
         assert_eq!(mask_url_credentials("https://mirror.example.org/v2"), "https://mirror.example.org/v2");
     }
 
@@ -295,6 +307,8 @@ mod tests {
         let good = TestAuthority::new(CertificateAuthority::Cluster, 1_800_000_000).certificate;
         let other = good.replace("CERTIFICATE", "PUBLIC KEY");
         assert!(is_pem_certificate(&good) && is_pem_certificate(&good.repeat(2)));
+        assert!(!is_pem_certificate(&(good.repeat(200) + &other)));
+        assert!(!is_pem_certificate("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"));
         assert!(!is_pem_certificate("") && !is_pem_certificate(&other) && !is_pem_certificate(&(good + &other)));
     }
 
@@ -305,6 +319,30 @@ mod tests {
         assert!(!is_ssh_key("ssh-ed25519 AAAA"));
         assert!(!is_ssh_key("ssh-ed25519"));
         assert!(!is_ssh_key(&format!("{ED25519}\nssh-rsa AAAA")));
+    }
+
+    #[test]
+    fn ssh_key_needs_a_known_type_a_body_and_a_short_line() {
+        let make_key = |kind: &str, body: &[u8]| {
+            let blob = [&(kind.len() as u32).to_be_bytes()[..], kind.as_bytes(), body].concat();
+            format!("{kind} {}", STANDARD.encode(blob))
+        };
+        assert!(is_ssh_key(&make_key("ssh-rsa", &[0, 0, 0, 1, 3])));
+        assert!(!is_ssh_key(&make_key("ssh-dss", &[0, 0, 0, 1, 3])));
+        assert!(!is_ssh_key(&make_key("ssh-rsa", &[0, 0, 0, 0])));
+        assert!(is_ssh_key(&format!("{ED25519:x<4096}")) && !is_ssh_key(&format!("{ED25519:x<4097}")));
+    }
+
+    #[test]
+    fn ssh_keys_on_one_line_are_split_in_their_order() {
+        let rsa = "ssh-rsa AAAAB3 bob";
+        assert_eq!(split_ssh_keys(&format!("{rsa}, {ED25519}")), [rsa, ED25519]);
+    }
+
+    #[test]
+    fn private_key_is_not_split_into_lines() {
+        let key = "-----BEGIN OPENSSH PRIVATE KEY-----\nb3Bl\n-----END OPENSSH PRIVATE KEY-----\n";
+        assert_eq!(split_ssh_keys(key), [key]);
     }
 
     proptest! {

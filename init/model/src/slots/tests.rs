@@ -41,6 +41,7 @@ fn rejected_event_changes_nothing() {
     let before = slots.clone();
     assert!(matches!(apply(&mut slots, Slot::A, Commit), Err(TransitionError::WrongState { .. })));
     assert!(matches!(apply(&mut slots, Slot::B, Request), Err(TransitionError::UpgradeRunning(_))));
+    assert!(matches!(stage(&mut slots, Slot::B, 4, UpgradeOptions::DEFAULT), Err(TransitionError::UpgradeRunning(_))));
     assert_eq!(slots.apply_event((Slot::A, Digest([9; 32])), Start, "", 0), Err(TransitionError::Replaced(Slot::A)));
     assert_eq!(slots, before);
 }
@@ -80,6 +81,45 @@ fn boot_prefers_the_release_that_was_committed_last() {
 }
 
 #[test]
+fn boot_without_a_committed_release_uses_the_factory_one() {
+    assert_eq!(
+        list_boot_candidates(&Slots::default()),
+        [(ReleaseLocation::Factory, "no release on /var is committed")]
+    );
+}
+
+#[test]
+fn staging_over_the_current_release_makes_the_other_current() {
+    let mut slots = Slots::default();
+    run_events(&mut slots, Slot::A, 2, &[Request, Start, Commit]);
+    run_events(&mut slots, Slot::B, 3, &[Request, Start, Commit]);
+    for (slot, current) in [(Slot::B, Some(Slot::A)), (Slot::A, None)] {
+        run_events(&mut slots, slot, 4, &[]);
+        assert_eq!(slots.current, current);
+    }
+}
+
+#[test]
+fn adopted_factory_release_is_committed_despite_a_verdict() {
+    let mut slots = Slots::default();
+    run_events(&mut slots, Slot::A, 2, &[Request, Start, Fail, Condemn]);
+    slots.adopt_factory_release(Slot::B, Digest([2; 32]), "1.37.2-2".parse().unwrap()).unwrap();
+    assert_eq!(list_boot_candidates(&slots)[0], (ReleaseLocation::Slot(Slot::B), "committed last"));
+    assert_eq!((slots.current, slots.verdicts.len()), (Some(Slot::B), 0));
+}
+
+#[test]
+fn only_a_factory_release_that_emulates_is_the_last_resort() {
+    let (factory, slot, earlier) = (ReleaseLocation::Factory, ReleaseLocation::Slot(Slot::A), "1.36.0-1".parse().ok());
+    for (location, emulated_version, expected) in
+        [(factory, earlier, true), (factory, None, false), (slot, earlier, false)]
+    {
+        let active = ActiveRelease { location, emulated_version, ..crate::facts::sample::active_release() };
+        assert_eq!(active.is_last_resort(), expected, "{active:?}");
+    }
+}
+
+#[test]
 fn lowest_allowed_release_never_falls() {
     let mut slots = Slots::default();
     for higher in ["1.36.0-0", "1.37.0-0", "1.37.0-1", "1.37.1-0"] {
@@ -93,6 +133,7 @@ fn damaged_or_newer_slot_table_is_rejected() {
     let mut slots = Slots::default();
     run_events(&mut slots, Slot::A, 2, &[Request, Start]);
     let text = String::from_utf8(serialize_slots(&slots)).unwrap();
+    assert!(text.ends_with("}\n"));
     let edited = text.replace("\"trial\"", "\"committed\"");
     assert!(parse_slots(edited.as_bytes()).unwrap_err().to_string().contains("expected the checksum"));
     let later = text.replace("\"format\": 2", "\"format\": 3");
@@ -135,6 +176,9 @@ fn release_is_given_up_only_on_proof() {
         let state = StagedFileState::from(UnusableReleaseError::Read { path: String::new(), error });
         assert_eq!(matches!(state, StagedFileState::Damaged(_)), is_proof, "{state:?}");
     }
+    let error = std::io::Error::from_raw_os_error(2);
+    let state = StagedFileState::from(UnusableReleaseError::Mount { path: String::new(), error });
+    assert!(matches!(state, StagedFileState::Unknown(_)), "{state:?}");
 }
 
 #[derive(Debug, Clone, Copy)]
