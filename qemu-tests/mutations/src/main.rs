@@ -52,6 +52,7 @@ fn main() -> Result<()> {
     }
     let (flushes, mut candidates): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|one| one.removes_flush);
     candidates.retain(|one| MUTATED_PATHS.iter().any(|path| one.file.starts_with(path)));
+    let count = candidates.len().min(count);
     println!("seed {seed}: {count} of {} possible changes, and {} flushes", candidates.len(), flushes.len());
     SeededRandom::new(seed).shuffle(&mut candidates);
     let (mutations, binaries) = compile_mutations(Path::new(copy), &flushes, candidates, count)?;

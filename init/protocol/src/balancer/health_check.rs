@@ -86,6 +86,26 @@ mod tests {
         assert_eq!(parse_response(&[b'x'; MAX_HEAD_LENGTH + 1]), HealthResponse::Invalid);
     }
 
+    #[test]
+    fn responses_are_read_up_to_their_limits() {
+        use HealthResponse::{Complete, Incomplete, Invalid};
+        let head = |fields: &str| format!("HTTP/1.1 200 OK\r\n{fields}\r\n");
+        let endless_head = |length: usize| format!("{:x<length$}", "HTTP/1.1 200 OK\r\nDate: ");
+        let cases = [
+            (head("Content-Length: 4096\r\n"), Incomplete),
+            (head("Content-Length: 4097\r\n"), Complete { status: 200, reusable: false }),
+            (head(&"Date: x\r\n".repeat(32)), Complete { status: 200, reusable: false }),
+            (head(&"Date: x\r\n".repeat(33)), Invalid),
+            (endless_head(4096), Incomplete),
+            (endless_head(4097), Invalid),
+            ("HTTP/1.0 200 OK\r\n\r\n".to_owned(), Invalid),
+            ("HTTP/1.1 500 \r\nContent-Length: 0\r\n\r\n".to_owned(), Complete { status: 500, reusable: false }),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(parse_response(text.as_bytes()), expected, "{text}");
+        }
+    }
+
     proptest! {
         #[test]
         fn any_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), prefix in any::<bool>()) {

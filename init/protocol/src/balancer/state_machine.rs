@@ -298,7 +298,7 @@ impl Balancer {
             }
             _ => false,
         };
-        now >= disconnect_at && self.servers.iter().any(|other| other.address != server.address && can_take_over(other))
+        now >= disconnect_at && self.servers.iter().any(can_take_over)
     }
 
     /// Returns when to call [`Balancer::poll_actions`] again if no event happens before. Call it right after

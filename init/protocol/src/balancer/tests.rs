@@ -219,3 +219,158 @@ fn view_names_the_preferred_server() {
     balancer.record_check(at(1.0), order[0], not_ready());
     insta::assert_snapshot!(balancer.view().to_json(), @r#"{"format":1,"servers":[{"address":"192.0.2.1:6443","health":"not-ready","why":"status 500","preferred":false,"draining":false},{"address":"192.0.2.2:6443","health":"healthy","preferred":true,"draining":false}]}"#);
 }
+
+#[test]
+fn servers_are_ordered_by_health_whatever_their_rank() {
+    let servers = [1, 2, 3, 4, 5, 6].map(server);
+    let [healthy, recovered, suspect, _unchecked, starting, powered_off] = servers;
+    for salt in 0..20 {
+        let mut balancer = Balancer::new(BalancerTiming::DEFAULT, salt);
+        balancer.set_servers(at(0.0), &servers);
+        balancer.record_check(at(1.0), recovered, not_ready());
+        balancer.record_check(at(1.0), starting, not_ready());
+        balancer.record_check(at(1.0), powered_off, unreachable());
+        for address in [healthy, recovered, suspect] {
+            balancer.record_check(at(2.0), address, HealthCheckResult::Ready);
+        }
+        balancer.suspect_server(at(3.0), suspect);
+        for (index, address) in servers.iter().enumerate() {
+            assert_eq!(balancer.pick(&servers[..index]), Some(*address), "salt {salt}");
+        }
+    }
+}
+
+/// Asserts that the next check of the only server starts at second `due`, not earlier, and only once.
+#[track_caller]
+fn assert_check_starts_at(balancer: &mut Balancer, due: f64) {
+    let check = BalancerAction::StartCheck(server(1));
+    assert!(!balancer.poll_actions(at(due - 0.25)).contains(&check));
+    assert_eq!(balancer.next_wakeup(at(due - 0.25)), Some(at(due)));
+    assert_eq!(balancer.poll_actions(at(due)), [check]);
+    assert_eq!(balancer.poll_actions(at(due)), []);
+    assert_eq!(balancer.next_wakeup(at(due)), None);
+}
+
+#[test]
+fn checks_repeat_after_5_s_or_1_s_after_a_failure() {
+    let (mut balancer, _) = build_healthy_balancer(1);
+    assert_check_starts_at(&mut balancer, 5.0);
+    balancer.record_check(at(5.5), server(1), not_ready());
+    assert_check_starts_at(&mut balancer, 6.5);
+    balancer.record_check(at(7.0), server(1), unreachable());
+    assert_check_starts_at(&mut balancer, 8.0);
+    balancer.record_check(at(8.5), server(1), HealthCheckResult::Ready);
+    assert_check_starts_at(&mut balancer, 13.5);
+}
+
+#[test]
+fn suspect_server_is_checked_at_most_once_a_second() {
+    let (mut balancer, _) = build_healthy_balancer(1);
+    balancer.suspect_server(at(0.25), server(1));
+    assert_check_starts_at(&mut balancer, 1.0);
+    balancer.record_check(at(1.25), server(1), HealthCheckResult::Ready);
+    balancer.record_lost_check(at(1.5), server(1));
+    assert_check_starts_at(&mut balancer, 2.0);
+    balancer.record_lost_check(at(3.0), server(1));
+    assert_eq!(balancer.poll_actions(at(3.0)), [BalancerAction::StartCheck(server(1))], "a lost check is repeated");
+}
+
+#[test]
+fn repeated_failure_causes_no_log_and_no_other_checks() {
+    for failure in [not_ready(), unreachable()] {
+        let (mut balancer, order) = build_healthy_balancer(2);
+        balancer.record_check(at(1.0), order[0], failure.clone());
+        balancer.poll_actions(at(1.0));
+        balancer.record_check(at(1.5), order[1], HealthCheckResult::Ready);
+        balancer.record_check(at(2.0), order[0], failure);
+        assert_eq!(balancer.poll_actions(at(2.0)), []);
+    }
+}
+
+#[test]
+fn journal_names_each_change_of_a_server() {
+    let mut balancer = Balancer::new(BalancerTiming::DEFAULT, SALT);
+    balancer.set_servers(at(0.0), &[server(1), server(2)]);
+    balancer.add_connection(server(1));
+    balancer.add_connection(server(1));
+    balancer.record_check(at(1.0), server(1), not_ready());
+    balancer.record_check(at(2.0), server(1), unreachable());
+    balancer.record_check(at(3.0), server(2), HealthCheckResult::Ready);
+    balancer.record_check(at(4.0), server(1), unreachable());
+    balancer.set_servers(at(5.0), &[server(2)]);
+    balancer.set_servers(at(6.0), &[server(2)]);
+    let actions = balancer.poll_actions(at(6.0));
+    let lines: Vec<&str> = actions
+        .iter()
+        .filter_map(|action| if let BalancerAction::Log(line) = action { Some(line.as_str()) } else { None })
+        .collect();
+    let expected = [
+        "192.0.2.1:6443 is an API server",
+        "192.0.2.2:6443 is an API server",
+        "the API server 192.0.2.1:6443 is not ready: status 500",
+        "the API server 192.0.2.1:6443 can't be reached: no answer; 2 connections to it are open",
+        "the API server 192.0.2.2:6443 is ready",
+        "192.0.2.1:6443 is no longer an API server; 2 connections to it are open",
+        "2 connections to 192.0.2.1:6443 are closed, so that their clients connect again",
+    ];
+    assert_eq!(lines, expected);
+}
+
+#[test]
+fn answer_at_the_moment_of_a_failure_closes_no_connections() {
+    let mut balancer = Balancer::new(BalancerTiming::DEFAULT, SALT);
+    balancer.set_servers(at(0.0), &[server(1), server(2)]);
+    balancer.add_connection(server(1));
+    balancer.record_check(at(1.0), server(1), unreachable());
+    balancer.record_check(at(1.0), server(2), HealthCheckResult::Ready);
+    assert!(poll_disconnects(&mut balancer, 1.0).is_empty());
+    balancer.record_check(at(1.5), server(2), HealthCheckResult::Ready);
+    assert_eq!(poll_disconnects(&mut balancer, 1.5), [server(1)], "the next answer is later than the failure");
+}
+
+#[test]
+fn failure_at_the_moment_of_a_recovery_closes_no_connections() {
+    let (mut balancer, order) = build_healthy_balancer(2);
+    balancer.add_connection(order[0]);
+    balancer.record_check(at(1.0), order[0], unreachable());
+    balancer.record_check(at(1.0), order[1], unreachable());
+    balancer.record_check(at(2.0), order[0], unreachable());
+    balancer.record_check(at(2.0), order[1], HealthCheckResult::Ready);
+    assert!(poll_disconnects(&mut balancer, 2.0).is_empty());
+}
+
+#[test]
+fn deadlines_cause_a_wakeup_only_with_open_connections() {
+    // The check that starts at second 5 never ends, so it causes no wakeup.
+    let (mut balancer, order) = build_healthy_balancer(1);
+    balancer.record_check(at(1.0), order[0], not_ready());
+    balancer.poll_actions(at(5.0));
+    assert_eq!(balancer.next_wakeup(at(5.0)), None);
+    balancer.add_connection(order[0]);
+    assert_eq!(balancer.next_wakeup(at(5.0)), Some(at(11.0)));
+    balancer.set_servers(at(12.0), &[]);
+    balancer.poll_actions(at(12.0));
+    assert_eq!(balancer.next_wakeup(at(12.0)), Some(at(42.0)));
+}
+
+#[test]
+fn status_describes_servers_and_counts_listed_healthy_ones() {
+    let mut balancer = Balancer::new(BalancerTiming::DEFAULT, SALT);
+    assert_eq!(balancer.view().summary(), "0 of 0 API servers are healthy; new connections go to none");
+    balancer.set_servers(at(0.0), &[1, 2, 3, 4].map(server));
+    balancer.record_check(at(1.0), server(1), HealthCheckResult::Ready);
+    balancer.record_check(at(1.0), server(2), unreachable());
+    balancer.record_check(at(1.0), server(3), HealthCheckResult::Ready);
+    balancer.set_servers(at(2.0), &[2, 3, 4].map(server));
+    let view = balancer.view();
+    assert_eq!(view.summary(), "1 of 3 API servers are healthy; new connections go to 192.0.2.3:6443");
+    let expected = [
+        "192.0.2.2:6443           unreachable: no answer",
+        "192.0.2.3:6443           healthy, new connections go there",
+        "192.0.2.4:6443           unchecked",
+        "192.0.2.1:6443           healthy, draining",
+    ];
+    assert_eq!(view.servers.iter().map(ServerView::describe).collect::<Vec<_>>(), expected);
+    balancer.record_check(at(3.0), server(4), HealthCheckResult::Ready);
+    assert_eq!(balancer.view().count_healthy_servers(), 2);
+}

@@ -264,10 +264,6 @@ mod tests {
             Some(first),
             "an IPv6 network is one source"
         );
-        assert_eq!(
-            SourceNetwork::from_address("::ffff:10.0.0.1".parse().unwrap()),
-            SourceNetwork::from_address(source_address(1))
-        );
         let mut limiter = ConnectionLimiter::new(ConnectionLimits::default());
         let evicted = [(); 17].map(|()| expect_accepted(limiter.accept(Duration::ZERO, source_address(1))).1);
         assert_eq!(evicted.iter().flatten().count(), 1, "16 connections from one source are accepted: {evicted:?}");
@@ -324,5 +320,43 @@ mod tests {
             limiter.remove(id);
         }
         assert_eq!((limiter.rate_limiter.client_count(), limiter.connections.len()), (MAX_CLIENTS, 0));
+    }
+
+    #[test]
+    fn source_is_an_ipv4_address_or_an_ipv6_network() {
+        let source = |text: &str| SourceNetwork::from_address(text.parse().unwrap());
+        for (one, other, is_same) in [
+            ("10.0.0.1", "::ffff:10.0.0.1", true),
+            ("10.0.0.1", "10.0.0.2", false),
+            ("2001:db8::", "2001:db8::ffff:ffff:ffff:ffff", true),
+            ("2001:db8::", "2001:db8:0:1::", false),
+            ("2001:db8::", "a001:db8::", false),
+            ("0.0.0.0", "::1", false),
+        ] {
+            assert_eq!(source(one) == source(other), is_same, "{one} {other}");
+        }
+    }
+
+    #[test]
+    fn default_is_256_connections_and_64_then_4_per_second() {
+        let mut limiter = ConnectionLimiter::new(ConnectionLimits::default());
+        let evicts =
+            |number: &u32| expect_accepted(limiter.accept(Duration::ZERO, source_address(*number))).1.is_some();
+        assert_eq!((1..300).find(evicts), Some(257));
+        for (seconds, expected) in [(0, 64), (1, 4)] {
+            let outcomes = (0..70).map(|_| limiter.accept(Duration::from_secs(seconds), source_address(0)));
+            assert_eq!(outcomes.filter(|outcome| *outcome != AcceptOutcome::RateLimited).count(), expected);
+        }
+    }
+
+    #[test]
+    fn of_equal_groups_the_one_before_tls_is_evicted() {
+        let mut limiter =
+            ConnectionLimiter::new(ConnectionLimits { max_connections: 2, ..ConnectionLimits::default() });
+        let ids = [1, 2].map(|number| expect_accepted(limiter.accept(Duration::ZERO, source_address(number))).0);
+        limiter.advance_stage(ids[0], ConnectionStage::TlsEstablished);
+        assert_eq!(expect_accepted(limiter.accept(Duration::ZERO, source_address(3))).1, Some(ids[1]));
+        limiter.remove(ids[0]);
+        assert_eq!(expect_accepted(limiter.accept(Duration::ZERO, source_address(4))).1, None, "a place is free");
     }
 }

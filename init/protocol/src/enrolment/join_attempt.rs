@@ -328,4 +328,38 @@ mod tests {
         ];
         assert!(rounds.iter().all(|error| !is_final(std::slice::from_ref(error))));
     }
+
+    #[test]
+    fn report_lists_the_most_informative_reason_first() {
+        let rejected = |rejection| HandshakeError::Rejected { rejection, local_time: 0, server_time: 0 };
+        let ordered = [
+            handshake_failed("a:1", rejected(Rejection::Removed)),
+            handshake_failed("b:1", rejected(Rejection::Busy)),
+            handshake_failed("c:1", HandshakeError::TimedOut { server_verified: false }),
+            JoinAttemptError::Unreachable { server: "d:1".into(), reason: "no route".into() },
+            JoinAttemptError::NameNotResolved { name: "e".into(), reason: "no such host".into() },
+        ];
+        let invalid_settings = JoinAttemptError::InvalidSettings { server: "f:1".into(), reason: "format 2".into() };
+        let list_reasons = |errors: &[JoinAttemptError]| build_report(errors, &join_context()).reasons;
+        let pairs = ordered.iter().zip(&ordered[1..]).chain([(&invalid_settings, &ordered[1])]);
+        for pair in pairs.map(|(first, second)| [first.clone(), second.clone()]) {
+            let expected = [list_reasons(&pair[..1]), list_reasons(&pair[1..])].concat();
+            let [first, second] = pair;
+            assert_eq!(list_reasons(&[second, first]), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_missing_or_busy_server_is_inconclusive() {
+        let rejected = |rejection| HandshakeError::Rejected { rejection, local_time: 0, server_time: 0 };
+        for (error, is_inconclusive) in [
+            (JoinAttemptError::NameNotResolved { name: "a".into(), reason: "no such host".into() }, true),
+            (JoinAttemptError::Unreachable { server: "a:1".into(), reason: "no route".into() }, true),
+            (handshake_failed("a:1", rejected(Rejection::Busy)), true),
+            (handshake_failed("a:1", rejected(Rejection::NameTaken)), false),
+            (JoinAttemptError::InvalidSettings { server: "a:1".into(), reason: "format 2".into() }, false),
+        ] {
+            assert_eq!(error.is_inconclusive(), is_inconclusive, "{error:?}");
+        }
+    }
 }

@@ -86,4 +86,24 @@ mod tests {
             [format!("{} more lines were suppressed, because there were too many", 10_000 - MAX_LINES), "x".into()]
         );
     }
+
+    #[test]
+    fn single_repeated_or_suppressed_line_is_reported_once() {
+        let mut deduplicator = LogDeduplicator::default();
+        let at = Duration::from_secs;
+        for line in (0..64).map(|number| number.to_string()) {
+            assert_eq!(deduplicator.filter(at(0), &line), [line]);
+        }
+        assert_eq!(deduplicator.filter(at(1), "one too many"), [] as [&str; 0]);
+        assert_eq!(deduplicator.filter(at(2), "7"), [] as [&str; 0]);
+        assert_eq!(
+            deduplicator.filter(at(60), "a"),
+            [
+                "7 (repeated 1 times in the last minutes)",
+                "1 more lines were suppressed, because there were too many",
+                "a"
+            ]
+        );
+        assert_eq!(deduplicator.filter(at(61), "b"), ["b"]);
+    }
 }

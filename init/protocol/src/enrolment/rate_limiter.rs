@@ -56,3 +56,29 @@ impl<Client: Ord + Copy> RateLimiter<Client> {
         self.buckets.len()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::enrolment::rate_limiter::*;
+
+    #[test]
+    fn only_a_new_client_over_the_limit_replaces_the_oldest() {
+        // No bucket refills, so a client is allowed again only if it was forgotten.
+        let mut limiter = RateLimiter::new(1, 0);
+        let at = Duration::from_secs;
+        assert!(limiter.allow(at(0), 7));
+        assert!((100..).take(MAX_CLIENTS - 1).all(|client| limiter.allow(at(1), client)));
+        assert!(!limiter.allow(at(2), 100));
+        assert_eq!(limiter.client_count(), MAX_CLIENTS);
+        assert!(limiter.allow(at(3), 1));
+        assert_eq!(limiter.client_count(), MAX_CLIENTS);
+        assert!(!limiter.allow(at(4), 101));
+        assert!(limiter.allow(at(4), 7));
+    }
+
+    #[test]
+    fn requests_within_a_millisecond_do_not_stop_the_refill() {
+        let mut limiter = RateLimiter::new(1, 1000);
+        assert_eq!([0, 600, 1200].map(|now| limiter.allow(Duration::from_micros(now), 1)), [true, false, true]);
+    }
+}

@@ -259,10 +259,7 @@ mod tests {
     fn many_removals_are_published_in_batches() {
         let (mut store, mut facts) = (RecordStore::default(), ClusterFacts::default());
         facts.removed_nodes.extend((0..100).map(|number| NodeId([number; 16])));
-        assert_eq!(
-            [0, 0, 0].map(|_| publish_due_records(&mut store, &facts, NOW).len()),
-            [MAX_REMOVALS_PER_ROUND, 100 - MAX_REMOVALS_PER_ROUND, 0]
-        );
+        assert_eq!([0, 0, 0].map(|_| publish_due_records(&mut store, &facts, NOW).len()), [64, 36, 0]);
     }
 
     /// Uses numbers as keys; this test never parses them.
@@ -381,6 +378,21 @@ mod tests {
         let mut store = RecordStore::default();
         publish_due_records(&mut store, &facts, NOW + DAY);
         assert_eq!(publish_due_records(&mut store, &facts, NOW), []);
+    }
+
+    #[test]
+    fn admins_from_settings_expire_with_their_own_record() {
+        let mut store = RecordStore::default();
+        publish_due_records(&mut store, &admin_facts(admin_keys(&[], &[]), admin_keys(&[2], &[])), NOW);
+        store.accept(sign_cluster_admins(&store, &[1], NodeId([9; 16]), NOW + DAY)).expect("newer");
+        let known = |listed, valid_until| Some(KnownAdmins { keys: admin_keys(listed, &[]), valid_until });
+        assert_eq!(read_admins(&store, NOW + 7 * DAY - 1), known(&[1, 2], NOW + 7 * DAY));
+        assert_eq!(read_admins(&store, NOW + 7 * DAY), known(&[1], NOW + 8 * DAY));
+    }
+
+    #[test]
+    fn record_key_is_certified_for_30_days() {
+        assert_eq!(certify_record_key(&CLUSTER_ID, ME, [3; 32], NOW, &signing_key(1)).not_after, NOW + 30 * DAY);
     }
 
     #[test]

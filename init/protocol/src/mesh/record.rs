@@ -321,7 +321,7 @@ fn hash_to_u64(bytes: &[u8]) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use crate::mesh::Verifier;
     use crate::mesh::packet::GossipUpdate;
     use crate::mesh::record::*;
@@ -356,6 +356,7 @@ mod tests {
             let late = signer.sign(Record { issued, expiry, ..valid.clone() });
             assert_eq!(verify_record(&late), Err(RecordError::InvalidDates));
         }
+        assert_eq!(verify_record(&signer.sign(Record { issued: 1000, expiry: 1000, ..valid })), Ok(()));
         let removal = signer.sign_new_record(RecordKind::Removal, &[3; 16], 1, b"");
         assert_eq!(verify_record(&removal), Ok(()));
         let expiring = signer.sign(Record { expiry: 900, ..removal });
@@ -376,5 +377,85 @@ mod tests {
         let mut encoded = Vec::new();
         GossipUpdate::Record(&bytes).write(&mut encoded);
         assert_eq!(GossipUpdate::read(&mut Decoder::new(&encoded)), Ok(GossipUpdate::Record(&bytes)));
+    }
+
+    /// Returns a record with another value in each field. Its signatures do not verify.
+    pub(in crate::mesh) fn sample_verdict() -> Record {
+        Record {
+            kind: RecordKind::Verdict,
+            cluster: [1; 16],
+            subject: b"v1".to_vec(),
+            epoch: 2,
+            issued: 3,
+            expiry: 4,
+            body: b"body".to_vec(),
+            certificate: SignerCertificate { signer: NodeId([5; 16]), key: [6; 32], not_after: 7, signature: [8; 64] },
+            signature: [9; 64],
+        }
+    }
+
+    #[test]
+    fn encoding_and_signed_bytes_are_stable() {
+        let record = sample_verdict();
+        let numbers = [2, 3, 4].map(u64::to_be_bytes).concat();
+        let certified = [&[5; 16][..], &[6; 32], &7_u64.to_be_bytes()].concat();
+        let fields = [&[1, 4][..], &[1; 16], b"\0\x02v1", &numbers, b"\0\x04body", &certified, &[8; 64]].concat();
+        assert_eq!(record.bytes(), [&fields[..], &[9; 64]].concat());
+        assert_eq!(record.signed_bytes(), [&b"kubeboot mesh record 1"[..], &fields].concat());
+        assert_eq!(
+            SignerCertificate::signed_bytes(&[1; 16], &NodeId([5; 16]), &[6; 32], 7),
+            [&b"kubeboot mesh record key 1"[..], &[1; 16], &certified].concat()
+        );
+        assert_eq!(record.id(), RecordId(0xbc94_6c54_e2b7_181a));
+        assert_eq!(record.version(), RecordVersion { epoch: 2, hash: 0x6ec0_8c6b_ab05_da61 });
+    }
+
+    #[test]
+    fn each_kind_has_its_code_limit_and_subject_lengths() {
+        let kinds: [(RecordKind, u8, usize, &[usize]); 6] = [
+            (RecordKind::Endpoints, 1, 1, &[0]),
+            (RecordKind::CaBundle, 2, 1, &[0]),
+            (RecordKind::Removal, 3, 16_384, &[16]),
+            (RecordKind::Verdict, 4, 1_024, &[1, 15, 16, 17, 64]),
+            (RecordKind::MeshKey, 5, 1, &[0]),
+            (RecordKind::Admins, 6, 65, &[0, 16]),
+        ];
+        for (kind, code, limit, lengths) in kinds {
+            assert_eq!((kind.code(), kind.max_records()), (code, limit));
+            for length in [0, 1, 15, 16, 17, 64, 65] {
+                assert_eq!(kind.accepts_subject(&vec![0; length]), lengths.contains(&length), "{kind:?}, {length}");
+            }
+        }
+    }
+
+    #[test]
+    fn malformed_records_are_rejected() {
+        let cases: [(RecordKind, &[u8], &[u8]); 4] = [
+            (RecordKind::MeshKey, &[], &[0; 32]),
+            (RecordKind::MeshKey, &[], &[2; 33]),
+            (RecordKind::Admins, &[], &[255]),
+            (RecordKind::Removal, &[3; 16], b"x"),
+        ];
+        for (kind, subject, body) in cases {
+            let bytes = control_plane(1).sign_new_record(kind, subject, 1, body).bytes();
+            assert_eq!(Record::parse(&bytes), Err(DecodeError::InvalidForm("body")), "{kind:?}");
+        }
+        let bytes = sample_verdict().bytes();
+        assert!(Record::parse(&[&bytes[..], &[0]].concat()).is_err(), "a byte follows the signature");
+        assert!(Record::parse(&[&[2], &bytes[1..]].concat()).is_err(), "the format is unknown");
+        let with_body = |length| Record::parse(&Record { body: vec![0; length], ..sample_verdict() }.bytes());
+        assert!(with_body(16_384).is_ok() && with_body(16_385).is_err());
+    }
+
+    #[test]
+    fn content_is_read_only_from_records_of_its_kind() {
+        let record = |kind, body: &[u8]| Record { kind, subject: vec![3; 16], body: body.to_vec(), ..sample_verdict() };
+        for kind in RecordKind::ALL {
+            assert_eq!(record(kind, b"").removed_node(), (kind == RecordKind::Removal).then_some(NodeId([3; 16])));
+            let commitment = (kind == RecordKind::MeshKey).then_some(([1; 32], true));
+            assert_eq!(record(kind, &[1; 33]).mesh_key_commitment(), commitment);
+            let admin_keys = (kind == RecordKind::Admins).then(AdminKeySet::default);
+            assert_eq!(record(kind, &AdminKeySet::default().bytes()).admin_keys(), admin_keys);
+        }
     }
 }

@@ -186,6 +186,7 @@ impl RecordStore {
 mod tests {
     use proptest::prelude::*;
 
+    use crate::mesh::record::tests::sample_verdict;
     use crate::mesh::sample::control_plane;
     use crate::mesh::store::*;
 
@@ -213,6 +214,34 @@ mod tests {
         (0..limit).for_each(|number| assert_eq!(store.accept(verdict(number, 1)), Ok(())));
         assert_eq!(store.accept(verdict(limit, 1)), Err(RecordError::Full { limit }));
         assert_eq!(store.accept(verdict(0, 2)), Ok(()));
+    }
+
+    #[test]
+    fn store_holds_8_mib_of_records() {
+        // A record counts with its subject, its body and 256 bytes.
+        let verdict = |number: u64, epoch, size: usize| {
+            let (subject, body) = (number.to_be_bytes().to_vec(), vec![0; size - 8 - 256]);
+            Arc::new(Record { subject, epoch, body, ..sample_verdict() })
+        };
+        let (mut store, full) = (RecordStore::default(), Err(RecordError::Full { limit: 1024 }));
+        (0..512).for_each(|number| assert_eq!(store.accept(verdict(number, 1, 16_384)), Ok(())));
+        assert_eq!(store.accept(verdict(0, 2, 16_385)), full);
+        assert_eq!(store.accept(verdict(0, 2, 16_000)), Ok(()), "the replaced record does not count");
+        assert_eq!(store.accept(verdict(512, 1, 385)), full);
+        assert_eq!(store.accept(verdict(512, 1, 384)), Ok(()));
+    }
+
+    #[test]
+    fn digests_that_nodes_compare_are_stable() {
+        let (mut store, mut parts) = (RecordStore::default(), [0; 64]);
+        assert_eq!((store.is_empty(), store.len(), store.digest(), store.parts()), (true, 0, 0, &parts));
+        for record in [Record { epoch: 1, ..sample_verdict() }, sample_verdict()] {
+            assert_eq!(store.accept(Arc::new(record)), Ok(()));
+        }
+        let digest = 0x18e4_ed8e_2211_6c66;
+        parts[47] = digest;
+        assert_eq!((store.is_empty(), store.len(), store.digest(), store.parts()), (false, 1, digest, &parts));
+        assert_eq!(store.version(sample_verdict().id()), Some(sample_verdict().version()));
     }
 
     #[test]
@@ -248,6 +277,11 @@ mod tests {
         assert!(store_in_order(&[2, 6]).get(RecordKind::CaBundle, &[]).is_some(), "another control plane signed it");
         assert!(store.is_removed(&NodeId([2; 16])) && store.is_removed(&NodeId([9; 16])));
         assert!(store.is_removed_handle(NodeId([9; 16]).handle()));
+        assert!(!store.is_removed_handle(NodeId([1; 16]).handle()));
+        for order in [[5, 6], [6, 5]] {
+            assert!(store_in_order(&order).get(RecordKind::Removal, &[9; 16]).is_some(), "{order:?}");
+        }
+        assert_eq!(store_in_order(&[6, 1, 0]).get(RecordKind::Endpoints, &[]).map(|record| record.epoch), Some(1));
     }
 
     fn any_order() -> impl Strategy<Value = Vec<usize>> {

@@ -11,7 +11,7 @@ use crate::enrolment::decision::{Admission, AdmissionFacts, ClusterPolicy, decid
 use crate::enrolment::handshake_error::HandshakeError;
 use crate::enrolment::join_handshake::Credential;
 use crate::enrolment::message::{ConnectionPurpose, EnrolmentRequest, Message};
-use crate::enrolment::rejection_reason::RejectionReason;
+use crate::enrolment::rejection_reason::{BootstrapWindowEnd, JoinTokenError, RejectionReason};
 use crate::enrolment::sample::world::*;
 
 #[derive(Debug, Clone, Copy)]
@@ -239,27 +239,65 @@ fn join_follows_the_kubernetes_version_skew_policy() {
     ControlPlane with API servers 1.37 to 1.37: [37]
     ControlPlane with API servers 1.36 to 1.37: [36, 37]
     ");
-    // A rejoining worker is already part of the cluster.
-    let is_rejoin_accepted = |minor| {
-        let (mut policy, mut request) = (World::new().policy, sample_request());
-        (policy.oldest_api_server, policy.newest_api_server, request.release) =
-            (version(36), version(37), version(minor));
-        let record = model::cluster_records::NodeRecord {
-            name: request.name.clone(),
-            role: NodeRole::Worker,
-            public_key: request.node_key,
-            address: request.address,
-        };
-        let facts = AdmissionFacts {
-            node_with_name: Some(record.clone()),
-            node_with_key: Some(record),
-            ..AdmissionFacts::default()
-        };
-        decide_admission(&policy, NOW, ConnectionPurpose::Rejoin, &request, false, &facts).is_ok()
-    };
-    assert_eq!((30..40).filter(|minor| is_rejoin_accepted(*minor)).collect::<Vec<_>>(), [34, 35, 36, 37]);
     let next_major = decide_with(NodeRole::Worker, |_, request, _| request.release.major = 2);
     assert!(matches!(next_major, Err(RejectionReason::VersionSkew { .. })));
+}
+
+/// A rejoining node is already part of the cluster, and may be ahead of the API servers.
+#[test]
+fn rejoining_node_may_be_newer_than_a_joining_one() {
+    let version = |minor: u32| ReleaseVersion { major: 1, minor, patch: 2, build: 4 };
+    let (mut policy, mut request) = (World::new().policy, sample_request());
+    for (role, (oldest, newest), expected) in [
+        (NodeRole::Worker, (36, 37), 34..=37),
+        (NodeRole::Worker, (37, 37), 34..=37),
+        (NodeRole::ControlPlane, (36, 37), 36..=37),
+        (NodeRole::ControlPlane, (37, 37), 37..=38),
+    ] {
+        (policy.oldest_api_server, policy.newest_api_server) = (version(oldest), version(newest));
+        let facts = AdmissionFacts { node_with_key: Some(node("w-1", role, 21)), ..AdmissionFacts::default() };
+        for minor in 30..40 {
+            request.release = version(minor);
+            let decision = decide_admission(&policy, NOW, ConnectionPurpose::Rejoin, &request, false, &facts);
+            assert_eq!(decision.is_ok(), expected.contains(&minor), "{role:?} {minor} with {oldest} to {newest}");
+        }
+    }
+}
+
+#[test]
+fn token_role_origin_and_uses_decide_the_rejection() {
+    use NodeRole::{ControlPlane, Worker};
+    let (policy, request) = (World::new().policy, sample_request());
+    let (bootstrap, created) = (&TokenOrigin::Bootstrap, &TokenOrigin::Created { by: "ada".into() });
+    let invalid = |error| Some(RejectionReason::InvalidToken(error));
+    let all_joined = Some(RejectionReason::BootstrapWindowClosed(BootstrapWindowEnd::AllJoined));
+    for (role, token_role, origin, uses_left, expected) in [
+        (Worker, Worker, created, Some(2), None),
+        (Worker, Worker, bootstrap, Some(0), invalid(JoinTokenError::UsedUp)),
+        (Worker, ControlPlane, created, Some(1), invalid(JoinTokenError::WrongRole(ControlPlane))),
+        (ControlPlane, Worker, created, Some(1), invalid(JoinTokenError::WrongRole(Worker))),
+        (ControlPlane, ControlPlane, bootstrap, Some(2), None),
+        (ControlPlane, ControlPlane, bootstrap, Some(0), all_joined),
+        (ControlPlane, ControlPlane, created, Some(0), invalid(JoinTokenError::UsedUp)),
+        (ControlPlane, ControlPlane, created, Some(1), None),
+        (ControlPlane, ControlPlane, created, Some(2), invalid(JoinTokenError::AdmitsSeveralControlPlanes)),
+        (ControlPlane, ControlPlane, created, None, invalid(JoinTokenError::AdmitsSeveralControlPlanes)),
+    ] {
+        let mut facts = sample_facts(token_role);
+        facts.token = facts.token.map(|token| TokenRecord { origin: origin.clone(), uses_left, ..token });
+        let decision = decide_admission(&policy, NOW, ConnectionPurpose::Join(role), &request, true, &facts);
+        assert_eq!(decision.err(), expected, "{role:?} with {:?}", facts.token);
+    }
+}
+
+#[test]
+fn token_is_rejected_from_the_second_in_which_it_expires() {
+    let expired = |ago| Some(RejectionReason::InvalidToken(JoinTokenError::Expired { ago }));
+    for (expires_at, expected) in [(NOW + 1, None), (NOW, expired(0)), (NOW - 9, expired(9))] {
+        let decision =
+            decide_with(NodeRole::Worker, |_, _, facts| facts.token.as_mut().unwrap().expires_at = expires_at);
+        assert_eq!(decision.err(), expected);
+    }
 }
 
 #[test]

@@ -1,14 +1,15 @@
 //! How honest handshakes end: what is granted, what is recorded, and what is never sent.
 
+use model::certificates::statement::{NodeStatement, StatementError};
 use model::plan::record::ClusterRecord;
 use model::token::{NodeRole, SECRET_LENGTH, Seed, Token, TokenKind};
 
 use super::attacks::{record_session, run_worker_join};
 use crate::enrolment::access_log::HandshakeOutcome;
-use crate::enrolment::decision::{AdmissionFacts, AdmissionQuery};
+use crate::enrolment::decision::AdmissionFacts;
 use crate::enrolment::handshake_error::HandshakeError;
-use crate::enrolment::join_handshake::{Credential, check_token_role};
-use crate::enrolment::message::{Grant, Message, Rejection};
+use crate::enrolment::join_handshake::{Credential, JoinEvent, JoinHandshake, JoinStep, check_token_role};
+use crate::enrolment::message::{Grant, Message, Rejection, max_length};
 use crate::enrolment::rejection_reason::{JoinTokenError, RejectionReason};
 use crate::enrolment::sample::messages::modify_nth_message;
 use crate::enrolment::sample::world::*;
@@ -24,7 +25,7 @@ fn join_takes_two_round_trips_and_grants_what_the_role_needs() {
         assert!(result.is_admitted());
         let enrolled = result.outcome.unwrap();
         assert_eq!(enrolled.grant.secrets.len(), keys, "{name}");
-        assert!(enrolled.cluster.has_identity_key(&world.cluster.identity_key));
+        assert_eq!(enrolled.cluster, world.cluster_record());
         // The record is complete, as the node stores it on disk.
         let text = enrolled.cluster.to_json();
         assert_eq!(ClusterRecord::parse(text.as_bytes()), Ok(enrolled.cluster));
@@ -73,6 +74,7 @@ fn conflicting_admission_is_retried_a_few_times() {
     let result = join(&mut world, "w-1", 21, token.clone());
     assert!(result.outcome.is_ok());
     assert_eq!(world.count_operations("load facts"), 4);
+    assert_eq!(world.count_operations("verify"), 2, "each signature is verified once");
     world.conflicts_left = 9;
     let result = join(&mut world, "w-2", 22, token);
     assert!(matches!(result.error(), HandshakeError::Rejected { rejection: Rejection::Busy, .. }));
@@ -85,27 +87,24 @@ fn worker_never_receives_control_plane_secrets() {
     let mut world = World::new();
     let messages = record_session(&mut world, "tls");
     let identity = world.identity();
-    let mut server = ServerHandshake::new(world.server_context(bytes("tls")), &identity);
-    world.run_server(&mut server, ServerEvent::Message(&messages[0].1));
-    // The caller carries out the effects, but builds a wrong grant.
-    server.handle(NOW, ServerEvent::Message(&messages[2].1));
-    let facts = world.load_facts(&AdmissionQuery {
-        token_id: Some(world.tokens[0].id()),
-        name: "w-1".into(),
-        node_key: key(21).public_key(),
-        address: [192, 0, 2, 21].into(),
-    });
-    server.handle(NOW, ServerEvent::FactsLoaded(Box::new(facts)));
-    let effects = server.handle(NOW, ServerEvent::AdmissionRecorded(TransactionOutcome::Committed));
-    let [Effect::IssueGrant { certificates, .. }] = &effects[..] else { panic!("no certificates are issued") };
-    let mut wrong = world.issue_grant(&node("w-1", NodeRole::ControlPlane, 21), certificates);
-    wrong.role = NodeRole::Worker;
-    let effects = server.handle(NOW, ServerEvent::GrantIssued(Box::new(wrong)));
-    let sent = effects.iter().find_map(|effect| match effect {
-        Effect::Send(message) => Some(message.to_vec()),
-        _ => None,
-    });
-    assert!(matches!(decode(&sent.unwrap()), Message::Rejection(Rejection::Busy)));
+    // The caller carries out the effects, but builds the grant for another node, and names this role in it.
+    for (other_node, role) in [
+        (node("w-1", NodeRole::ControlPlane, 21), NodeRole::Worker),
+        (node("w-1", NodeRole::ControlPlane, 21), NodeRole::ControlPlane),
+        (node("w-2", NodeRole::Worker, 21), NodeRole::Worker),
+    ] {
+        let mut server = ServerHandshake::new(world.server_context(bytes("tls")), &identity);
+        server.handle(NOW, ServerEvent::Message(&messages[0].1));
+        let effects = server.handle(NOW, ServerEvent::Message(&messages[2].1));
+        let [Effect::LoadFacts(query)] = &effects[..] else { panic!("no facts are loaded") };
+        server.handle(NOW, ServerEvent::FactsLoaded(Box::new(world.load_facts(query))));
+        let effects = server.handle(NOW, ServerEvent::AdmissionRecorded(TransactionOutcome::Committed));
+        let [Effect::IssueGrant { certificates, .. }] = &effects[..] else { panic!("no certificates are issued") };
+        let wrong = Grant { role, ..world.issue_grant(&other_node, certificates) };
+        let effects = server.handle(NOW, ServerEvent::GrantIssued(Box::new(wrong)));
+        let [Effect::Log(_), Effect::Send(sent), Effect::Close] = &effects[..] else { panic!("not rejected") };
+        assert!(matches!(decode(sent), Message::Rejection(Rejection::Busy)), "{other_node:?} as {role:?}");
+    }
 }
 
 /// The joining machine checks its grant, and rejects one with the certificate, authority or role of another
@@ -120,8 +119,16 @@ fn grant_for_another_machine_is_rejected() {
     };
     let other = record_session(&mut world, "tls").pop().unwrap().1;
     let Message::Grant(other) = decode(&other) else { panic!("no grant") };
+    let token = world.seed.join_token(NodeRole::ControlPlane);
+    let control_plane_grant = join(&mut world, "cp-2", 22, token).outcome.unwrap().grant;
+    let cluster_id = world.cluster.id;
+    let statement =
+        |name, signer| Some(NodeStatement::issue(&cluster_id, &node(name, NodeRole::Worker, 21), NOW, &key(signer)));
     type Change<'a> = &'a dyn Fn(&mut Grant);
-    let changes: [(Change<'_>, &str); 5] = [
+    let changes: [(Change<'_>, &str); 8] = [
+        (&|grant| grant.statement = statement("w-1", 66), &StatementError::InvalidSignature.to_string()),
+        (&|grant| grant.statement = statement("w-2", 8), "its statement is about another machine"),
+        (&|grant| *grant = control_plane_grant.clone(), "it does not match the machine's role"),
         (&|grant| grant.certificates[0] = other.certificates[0].clone(), "kubelet-client: it is for another key"),
         (&|grant| grant.certificates.swap(0, 1), "kubelet-client: it is for another key"),
         (
@@ -171,4 +178,26 @@ fn facts_about_other_keys_are_ignored() {
         let [Effect::Log(entry), Effect::Send(_), Effect::Close] = &effects[..] else { panic!("not rejected") };
         assert_eq!(entry.outcome, HandshakeOutcome::Rejected(RejectionReason::InvalidToken(JoinTokenError::Unknown)));
     }
+}
+
+#[test]
+fn each_side_reads_only_the_next_message_and_then_nothing() {
+    let mut world = World::new();
+    let (identity, node_key) = (world.identity(), key(21));
+    let token = Credential::Token(world.seed.join_token(NodeRole::Worker));
+    let mut server = ServerHandshake::new(world.server_context(bytes("tls")), &identity);
+    let (mut client, mut message) =
+        JoinHandshake::start(machine("w-1", 21), token, &node_key, bytes("tls"), bytes("n"));
+    for limits in [(max_length::HELLO, max_length::SERVER_PROOF), (max_length::REQUEST, max_length::GRANT)] {
+        assert_eq!((server.max_message_length(), client.max_message_length()), limits);
+        let answer = world.run_server(&mut server, ServerEvent::Message(&message)).sent.remove(0);
+        if let JoinStep::Send(next) = client.handle(NOW, &JoinEvent::Message(&answer)) {
+            message = next.to_vec();
+        }
+    }
+    assert_eq!((server.max_message_length(), client.max_message_length()), (0, 0));
+    assert!(matches!(
+        client.handle(NOW, &JoinEvent::Message(&message)),
+        JoinStep::Failed(HandshakeError::ConnectionClosed { server_verified: false })
+    ));
 }

@@ -409,5 +409,52 @@ fn newest_common_protocol_version_is_negotiated() {
     let range = |oldest, newest| ProtocolVersions { oldest, newest };
     assert_eq!(range(1, 3).negotiate(range(2, 5)), Some(3));
     assert_eq!(range(2, 5).negotiate(range(1, 3)), Some(3));
+    assert_eq!(range(1, 2).negotiate(range(2, 5)), Some(2));
     assert_eq!(range(1, 1).negotiate(range(2, 5)), None);
+}
+
+#[test]
+fn reversed_version_range_and_epoch_zero_are_rejected() {
+    let find_error = |message: Message| Message::decode(&message.encode().unwrap()).err();
+    let versions =
+        |oldest, newest| Message::Rejection(Rejection::UnsupportedVersion(ProtocolVersions { oldest, newest }));
+    assert_eq!(find_error(versions(2, 2)), None);
+    assert_eq!(find_error(versions(2, 1)), Some(DecodeError::InvalidForm("versions")));
+    let grant = |epoch| {
+        Message::Grant(Grant { mesh_key: MeshKey::new(epoch, Zeroizing::new(bytes("mesh"))), ..build_largest_grant() })
+    };
+    assert_eq!(find_error(grant(1)), None);
+    assert_eq!(find_error(grant(0)), Some(DecodeError::InvalidForm("mesh key's epoch")));
+}
+
+#[test]
+fn admin_signature_covers_format_kind_and_key() {
+    let proof = AdminProof { key: b"key".to_vec(), signature: b"signature".to_vec() };
+    assert_eq!(proof.signed_part().unwrap(), b"\x01\x04\0\x03key");
+}
+
+#[test]
+fn grant_matches_its_role_only_with_exactly_its_parts() {
+    let control_plane = Grant { statement: None, ..build_largest_grant() };
+    let authorities = [CertificateAuthority::Cluster, CertificateAuthority::KubeletServing];
+    let authorities = authorities.map(|authority| (authority, String::new())).to_vec();
+    let worker = Grant { role: NodeRole::Worker, authorities, secrets: Vec::new(), ..build_largest_grant() };
+    let statement = |role| Some(NodeStatement { role, ..build_largest_statement() });
+    for (own, other) in [(&worker, &control_plane), (&control_plane, &worker)] {
+        for (part, grant, matches) in [
+            ("unchanged", own.clone(), true),
+            ("endpoints", Grant { endpoints: Vec::new(), ..own.clone() }, false),
+            ("authorities", Grant { authorities: other.authorities.clone(), ..own.clone() }, false),
+            ("secrets", Grant { secrets: other.secrets.clone(), ..own.clone() }, false),
+            ("no statement", Grant { statement: None, ..own.clone() }, true),
+            (
+                "statement",
+                Grant { statement: statement(NodeRole::Worker), ..own.clone() },
+                own.role == NodeRole::Worker,
+            ),
+            ("statement's role", Grant { statement: statement(NodeRole::ControlPlane), ..own.clone() }, false),
+        ] {
+            assert_eq!(grant.matches_role(), matches, "{:?}: {part}", own.role);
+        }
+    }
 }

@@ -208,3 +208,20 @@ fn server_logs_more_than_it_tells_the_client() {
     assert!(text.chars().all(|character| character == '\n' || !character.is_control()));
     insta::assert_snapshot!(text);
 }
+
+#[test]
+fn only_an_admin_is_told_that_a_busy_server_is_a_worker() {
+    let render = |rejection, purpose| render_report(&HandshakeError::UnverifiedRejection(rejection), purpose);
+    for purpose in ConnectionPurpose::ALL {
+        let is_general = render(Rejection::Busy, purpose) == render(Rejection::NotAccepted, purpose);
+        assert_eq!(is_general, purpose != ConnectionPurpose::Administer, "{purpose:?}");
+    }
+}
+
+#[test]
+fn admin_rejection_is_temporary_only_if_the_server_is_busy() {
+    for rejection in all_rejections() {
+        let error = HandshakeError::AdminRejected { rejection, by: VerifiedNode::ControlPlane };
+        assert_eq!(error.is_temporary(), rejection == Rejection::Busy, "{rejection:?}");
+    }
+}

@@ -3,12 +3,12 @@
 
 use std::collections::HashSet;
 
-use model::cluster_records::objects::{self, TokenObject};
+use model::cluster_records::objects::{self, NodeObject, TokenObject};
 use model::cluster_records::{NodeRecord, TokenOrigin, TokenRecord};
 use model::token::NodeRole;
 use serde_json::json;
 
-use crate::enrolment::admission_transaction::{AdmissionTransaction, ApiRequest, TransactionStep};
+use crate::enrolment::admission_transaction::{AdmissionTransaction, ApiRequest, ApiResponse, TransactionStep};
 use crate::enrolment::decision::Admission;
 use crate::enrolment::sample::fake_api::FakeApi;
 use crate::enrolment::sample::world::{HOUR, NOW, key};
@@ -52,7 +52,11 @@ struct Attempt {
 
 impl Attempt {
     fn new(machine: TestMachine, attempt_id: u8) -> Self {
-        let (transaction, request) = AdmissionTransaction::start(build_admission(machine), NOW, [attempt_id; 8]);
+        Attempt::start(build_admission(machine), attempt_id)
+    }
+
+    fn start(admission: Admission, attempt_id: u8) -> Self {
+        let (transaction, request) = AdmissionTransaction::start(admission, NOW, [attempt_id; 8]);
         Attempt { transaction, next: Ok(request) }
     }
 
@@ -229,9 +233,7 @@ fn moved_node_gets_its_new_address_unless_it_is_taken() {
         assert_eq!(Attempt::new(machine, 1).run(&mut api), TransactionOutcome::Committed);
     }
     let mut rejoin = |machine: TestMachine| {
-        let (transaction, request) =
-            AdmissionTransaction::start(Admission { consumed_token: None, ..build_admission(machine) }, NOW, [1; 8]);
-        let outcome = Attempt { transaction, next: Ok(request) }.run(&mut api);
+        let outcome = Attempt::start(Admission { consumed_token: None, ..build_admission(machine) }, 1).run(&mut api);
         let addresses = api.nodes().iter().map(|node| node.record.address.to_string()).collect::<Vec<_>>();
         (outcome, addresses.join(" "))
     };
@@ -250,4 +252,95 @@ fn missing_or_damaged_token_admits_nobody() {
     let (mut transaction, request) = AdmissionTransaction::start(build_admission(("w-1", 1, 1)), NOW, [1; 8]);
     api.put(&broken);
     assert!(transaction.handle_response(api.call(&request)).unwrap_err().contains("uses"));
+}
+
+/// Returns the object that an interrupted attempt left an hour ago.
+fn build_pending_node(machine: TestMachine) -> NodeObject {
+    let Admission { node: record, consumed_token: token_id } = build_admission(machine);
+    NodeObject { record, enrolled: false, token_id, admitted_at: NOW - HOUR, resource_version: None }
+}
+
+#[test]
+fn pending_node_is_continued_or_replaced_by_its_machine() {
+    let admission = build_admission(("w-1", 1, 1));
+    let same = build_pending_node(("w-1", 1, 1));
+    for (pending, admitted_at) in [
+        (same.clone(), NOW - HOUR),
+        (build_pending_node(("w-1", 1, 7)), NOW),
+        (NodeObject { token_id: Some([9; 16]), ..same }, NOW),
+    ] {
+        let mut api = create_api_with_token(None);
+        api.put(&pending.to_json());
+        assert_eq!(Attempt::start(admission.clone(), 1).run(&mut api), TransactionOutcome::Committed);
+        let node = api.nodes().remove(0);
+        assert_eq!((&node.record, node.token_id), (&admission.node, admission.consumed_token), "{pending:?}");
+        assert_eq!((node.enrolled, node.admitted_at), (true, admitted_at), "{pending:?}");
+    }
+}
+
+#[test]
+fn pending_node_neither_changes_its_role_nor_rejoins() {
+    let mut other_role = build_admission(("w-1", 1, 1));
+    other_role.node.role = NodeRole::ControlPlane;
+    let rejoin = Admission { consumed_token: None, ..build_admission(("w-1", 1, 1)) };
+    for admission in [other_role, rejoin] {
+        let mut api = create_api_with_token(None);
+        api.put(&build_pending_node(("w-1", 1, 1)).to_json());
+        let before = api.clone();
+        assert_eq!(Attempt::start(admission, 1).run(&mut api), TransactionOutcome::Conflict);
+        assert_eq!(api, before);
+    }
+}
+
+#[test]
+fn token_that_keeps_changing_is_read_again_eight_times() {
+    let token = TokenObject::new(build_token_record(Some(1))).to_json();
+    let (mut transaction, read) = AdmissionTransaction::start(build_admission(("w-1", 1, 1)), NOW, [1; 8]);
+    let mut fail_update = || {
+        transaction.handle_response(ApiResponse::Object(Some(token.clone()))).unwrap();
+        transaction.handle_response(ApiResponse::Conflict).unwrap()
+    };
+    for _ in 0..8 {
+        assert_eq!(fail_update(), TransactionStep::SendRequest(read.clone()));
+    }
+    assert_eq!(fail_update(), TransactionStep::Finished(TransactionOutcome::Conflict));
+}
+
+#[test]
+fn token_with_another_id_admits_nobody() {
+    let other = TokenObject::new(TokenRecord { public_key: key(91).public_key(), ..build_token_record(None) });
+    let (mut transaction, _) = AdmissionTransaction::start(build_admission(("w-1", 1, 1)), NOW, [1; 8]);
+    let step = transaction.handle_response(ApiResponse::Object(Some(other.to_json())));
+    assert_eq!(step, Ok(TransactionStep::Finished(TransactionOutcome::Conflict)));
+}
+
+#[test]
+fn failed_attempt_releases_only_its_own_reservation() {
+    let mut api = create_api_with_token(Some(1));
+    api.put(&build_pending_node(("w-1", 2, 2)).to_json());
+    let [earlier, later] = [1, 2].map(|attempt_id| {
+        let mut attempt = Attempt::new(("w-1", 1, 1), attempt_id);
+        // It reads the token and reserves a use.
+        assert!(attempt.step(&mut api) && attempt.step(&mut api));
+        attempt
+    });
+    for (attempt, holders) in [(earlier, 1), (later, 0)] {
+        assert_eq!(attempt.run(&mut api), TransactionOutcome::Conflict);
+        assert_eq!(read_token(&api).holders.len(), holders);
+    }
+}
+
+#[test]
+fn attempt_with_nothing_to_change_sends_no_more_requests() {
+    let mut api = create_api_with_token(None);
+    Attempt::new(("w-1", 1, 1), 1).run(&mut api);
+    let same_address = Admission { consumed_token: None, ..build_admission(("w-1", 1, 1)) };
+    let taken_name = build_admission(("w-1", 2, 2));
+    for (admission, requests, outcome) in
+        [(same_address, 1, TransactionOutcome::Committed), (taken_name, 3, TransactionOutcome::Conflict)]
+    {
+        let mut attempt = Attempt::start(admission, 2);
+        assert!((0..requests).all(|_| attempt.step(&mut api)));
+        assert_eq!(attempt.next, Err(outcome));
+    }
 }

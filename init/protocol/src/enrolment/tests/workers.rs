@@ -12,6 +12,7 @@ use crate::enrolment::handshake_error::{HandshakeError, ServerProofError};
 use crate::enrolment::join_handshake::{Credential, JoinEvent, JoinHandshake, JoinStep};
 use crate::enrolment::message::{AdminProof, ConnectionPurpose, Message, ProtocolVersions, Rejection, WorkerProof};
 use crate::enrolment::rejection_reason::RejectionReason;
+use crate::enrolment::sample::messages::modify_proof;
 use crate::enrolment::sample::world::*;
 use crate::enrolment::server::{Effect, ServerContext, ServerEvent, ServerHandshake, ServerRole};
 use crate::enrolment::ssh::{encode_signed_data, encode_strings};
@@ -306,4 +307,34 @@ fn admin_signature_is_valid_for_one_server_role_only() {
         let signed_bytes = transcript.signed_bytes(&signed_part, label, &bytes("tls"));
         assert_eq!(check_answer(admin, &proof), Ok(encode_signed_data(&signed_bytes)), "{label:?}");
     }
+}
+
+#[test]
+fn proof_without_a_usable_protocol_version_is_rejected() {
+    let mut world = World::new();
+    let (version_1, later) = (ProtocolVersions { oldest: 1, newest: 1 }, ProtocolVersions { oldest: 3, newest: 4 });
+    let (identity, (_, hello)) = (world.identity(), start_admin(&world, "tls"));
+    let mut server = ServerHandshake::new(world.server_context(bytes("tls")), &identity);
+    let server_proof = world.run_server(&mut server, ServerEvent::Message(&hello)).sent.remove(0);
+    let (answer, _) = answer_hello(&world, "tls", &key(WORKER_KEY), Some(issue_worker_statement(&world)), &hello);
+    let Message::WorkerProof(proof) = decode(&answer) else { panic!("no proof") };
+    let worker_proof = |versions| Message::WorkerProof(WorkerProof { versions, ..proof.clone() }).encode().unwrap();
+    for (answer, versions) in [
+        (modify_proof(&server_proof, |proof| proof.versions = later), later),
+        (worker_proof(later).to_vec(), later),
+        (worker_proof(version_1).to_vec(), version_1),
+    ] {
+        let expected = HandshakeError::UnverifiedRejection(Rejection::UnsupportedVersion(versions));
+        assert_eq!(check_answer(&mut start_admin(&world, "tls").0, &answer), Err(expected));
+    }
+}
+
+#[test]
+fn timeout_after_the_proof_is_that_of_a_verified_server() {
+    let world = World::new();
+    let (mut admin, hello) = start_admin(&world, "tls");
+    let (answer, _) = answer_hello(&world, "tls", &key(WORKER_KEY), Some(issue_worker_statement(&world)), &hello);
+    check_answer(&mut admin, &answer).unwrap();
+    let step = admin.handle(&AdminEvent::TimedOut);
+    assert!(matches!(step, AdminStep::Failed(HandshakeError::TimedOut { server_verified: true })));
 }
