@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use image_builder::cache::Cache;
 use image_builder::components::build_conformance_tests;
 use outage_monitor::OutageMonitor;
-use suite::{ConformanceSuite, TestSelection};
+use suite::{ConformanceSuite, TestOutcome, TestSelection};
 
 use crate::lab::Lab;
 use crate::machine::Machine;
@@ -54,14 +54,45 @@ impl ConformanceGroup {
 
 /// Requirements of the machines. Conformance tests need more memory than scenarios.
 const MACHINE_REQUIREMENTS: Requirements = Requirements { machine_count: 2, memory_mib: 3584, ..ONE_MACHINE };
-/// Time limits: first for the tests that share the cluster, then for those that need it for themselves.
-const TEST_TIMEOUTS: [Duration; 2] = [Duration::from_secs(4 * 60 * 60), Duration::from_secs(2 * 60 * 60)];
+const PHASE_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 /// How many tests run at once per processor. Tests mostly wait, but with more of them some exceed their own
 /// time limits.
 const TESTS_PER_PROCESSOR: usize = 2;
 
-/// The tests that run one at a time. Some of them need two nodes without a taint.
-const EXCLUSIVE_TESTS: &str = "Serial || Disruptive || sig-architecture";
+/// Keeps the tests' pods on the worker, so that the founder's one processor is free for the API server.
+const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane:NoSchedule";
+
+/// Tests that run under the same conditions.
+struct Phase {
+    name: &'static str,
+    label_filter: &'static str,
+    is_parallel: bool,
+    /// Whether the founder runs pods too.
+    needs_two_nodes: bool,
+}
+
+/// Each conformance test is in exactly one phase.
+const PHASES: [Phase; 3] = [
+    Phase {
+        name: "parallel",
+        label_filter: "!(Serial || Disruptive || sig-architecture)",
+        is_parallel: true,
+        needs_two_nodes: false,
+    },
+    Phase {
+        name: "two-node",
+        label_filter: "(Serial || Disruptive || sig-architecture) && !sig-api-machinery",
+        is_parallel: false,
+        needs_two_nodes: true,
+    },
+    // The garbage collector's tests start a hundred pods at once, which take minutes to go.
+    Phase {
+        name: "many-pod",
+        label_filter: "(Serial || Disruptive) && sig-api-machinery",
+        is_parallel: false,
+        needs_two_nodes: false,
+    },
+];
 
 /// Runs the group's conformance tests, or only those whose name contains one of `names`. Prints the failed
 /// tests and the counts, and returns whether all passed.
@@ -87,24 +118,20 @@ pub fn run_conformance_tests(lab: &Lab, group: ConformanceGroup, names: &[String
     let processors = available_parallelism().map_or(1, NonZero::get);
     let names: Vec<_> = names.iter().map(String::as_str).collect();
     let monitor = OutageMonitor::start(founder.machine.api_endpoint());
-    let mut outcome = suite.run(&TestSelection {
-        name: "shared",
-        label_filter: format!("{} && !({EXCLUSIVE_TESTS})", group.label_filter()),
-        names: &names,
-        processes: processors * TESTS_PER_PROCESSOR + 1,
-        timeout: TEST_TIMEOUTS[0],
-    })?;
-    outcome.print("tests that share the cluster");
-    founder.kubectl.run(&["taint", "node", FOUNDER, "node-role.kubernetes.io/control-plane-"])?;
-    let exclusive = suite.run(&TestSelection {
-        name: "exclusive",
-        label_filter: format!("{} && ({EXCLUSIVE_TESTS})", group.label_filter()),
-        names: &names,
-        processes: 1,
-        timeout: TEST_TIMEOUTS[1],
-    })?;
-    exclusive.print("tests that need the cluster for themselves");
-    outcome.merge(exclusive);
+    let mut outcome = TestOutcome::default();
+    for phase in &PHASES {
+        let taint = format!("{CONTROL_PLANE_TAINT}{}", if phase.needs_two_nodes { "-" } else { "" });
+        founder.kubectl.run(&["taint", "--overwrite", "node", FOUNDER, &taint])?;
+        let result = suite.run(&TestSelection {
+            name: phase.name,
+            label_filter: format!("{} && ({})", group.label_filter(), phase.label_filter),
+            names: &names,
+            processes: if phase.is_parallel { processors * TESTS_PER_PROCESSOR + 1 } else { 1 },
+            timeout: PHASE_TIMEOUT,
+        })?;
+        result.print(&format!("{} tests", phase.name));
+        outcome.merge(result);
+    }
     println!("       The API server's longest outage: {:.0} s", monitor.stop().as_secs_f64());
     println!("       Logs: {}", logs.display());
     if !outcome.all_passed() {
@@ -115,8 +142,7 @@ pub fn run_conformance_tests(lab: &Lab, group: ConformanceGroup, names: &[String
     Ok(outcome.all_passed())
 }
 
-/// Starts a founder and a worker that pull images from a registry mirror. A taint keeps the parallel tests' pods
-/// on the worker, so that the founder's processor is free for the API server.
+/// Starts a founder and a worker that pull images from a registry mirror.
 fn start_cluster(env: &mut TestEnvironment, mirror: &str) -> Result<(ReadyMachine, Box<dyn Machine>)> {
     let tokens = ClusterTokens::new(env);
     let volume = env.create_image_volume()?;
@@ -130,7 +156,6 @@ fn start_cluster(env: &mut TestEnvironment, mirror: &str) -> Result<(ReadyMachin
     let worker = env.start_machine(worker_spec)?;
     await_node_ready(&founder.kubectl, WORKER, &*worker)?;
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
-    founder.kubectl.run(&["taint", "node", FOUNDER, "node-role.kubernetes.io/control-plane:NoSchedule"])?;
     Ok((founder, worker))
 }
 
