@@ -26,7 +26,7 @@ use crate::test_image::{TestRelease, build_test_image};
 use crate::uml::{self, Uml};
 use crate::{benchmark, checks, conformance, timeout};
 
-/// Tests kubeboot: the code, and the image on real machines
+/// Tests kubeboot: the code, and the image on virtual machines
 ///
 /// Machines run in user-mode Linux if it has what the scenario needs, otherwise in QEMU. As many run at once as
 /// processors and memory allow. The first run builds everything (half an hour on two cores); later runs build
@@ -61,7 +61,8 @@ pub struct CliOptions {
     /// Measure instead of testing
     #[arg(long, value_enum, conflicts_with_all = ["fast", "long", "only"])]
     bench: Option<Benchmark>,
-    /// Change kubeboot's decisions in N small ways (default: 100), and list the changes that no unit test detects
+    /// Change kubeboot's decisions in N small ways (default: 100), leave out each flush, and list the changes that
+    /// no unit test detects
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "100")]
     #[arg(conflicts_with_all = ["fast", "long", "only", "bench", "list"])]
     mutations: Option<usize>,
@@ -124,6 +125,10 @@ const SAMPLED_SCENARIO_MINUTES: u32 = 14;
 /// If a run has taken longer than this before its machines start, as a first build does, it skips the sampled
 /// scenarios: CI stops it after 90 minutes.
 const LATE_START_THRESHOLD: Duration = Duration::from_secs(40 * 60);
+
+/// The highest median of founders' time until Ready, as a multiple of the time until kubeboot's first unit in the same
+/// boot. A slow host lengthens both. Single boots were measured at 3 to 8.
+const MAX_BOOT_TIME_RATIO: f64 = 20.0;
 
 /// How many power cuts a run makes: normally, and with `--long`.
 const POWER_CUT_COUNTS: (usize, usize) = (3, 20);
@@ -353,7 +358,8 @@ fn run_scenarios(
     summary: &mut RunSummary,
 ) -> Result<()> {
     let start = Instant::now();
-    let run = Arc::new(TestRun::start()?);
+    // The start may install packages.
+    let run = Arc::new(timeout::run_with_timeout(checks::CHECK_TIMEOUT, "apt-get", TestRun::start)?);
     let releases: BTreeSet<_> = jobs.iter().flat_map(|job| job.scenario.requirements.releases()).collect();
     let (build_run, build_options) = (Arc::clone(&run), options.clone());
     let cache = run.cache.root().display().to_string();
@@ -390,8 +396,13 @@ fn run_scenarios(
     let mut ratios: Vec<f64> = labs.values().flat_map(Lab::boot_time_ratios).collect();
     ratios.sort_by(f64::total_cmp);
     if let Some(median) = ratios.get(ratios.len() / 2) {
-        // For people to compare runs. A busy host makes the ratio larger.
-        summary.durations.push(format!("founders Ready after {median:.1} times the time until kubeboot's first unit"));
+        let boots = format!("founders Ready after {median:.1} times the time until kubeboot's first unit");
+        // The median of a few boots may be that of a scenario that holds its founder up on purpose.
+        if options.only.is_empty() && *median > MAX_BOOT_TIME_RATIO {
+            println!("[FAIL]         Boots are slow: {boots}, expected at most {MAX_BOOT_TIME_RATIO}");
+            summary.scenarios.failed += 1;
+        }
+        summary.durations.push(boots);
     }
     Ok(())
 }

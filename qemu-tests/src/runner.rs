@@ -22,6 +22,8 @@ use crate::timeout;
 
 /// How many failures are kept. The oldest are deleted first.
 const MAX_KEPT_FAILURES: usize = 20;
+/// Time limit for saving a failure's logs, which are read from disks that may be damaged.
+const SAVE_LOGS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// One scenario with the seed it runs with.
 #[derive(Clone, Copy)]
@@ -186,8 +188,11 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
             true
         }
         Err(error) => {
-            let kept = save_logs(&folder, start.elapsed())
-                .map_or_else(|error| format!("no logs could be saved: {error:#}"), |kept| kept.display().to_string());
+            let (logs, duration) = (folder.clone(), start.elapsed());
+            let kept = timeout::run_with_timeout(SAVE_LOGS_TIMEOUT, &folder.to_string_lossy(), move || {
+                save_logs(&logs, duration)
+            })
+            .map_or_else(|error| format!("no logs could be saved: {error:#}"), |kept| kept.display().to_string());
             let backend_option =
                 if lab.backends.len() == 1 { format!("--backend {} ", backend.name()) } else { String::new() };
             println!(

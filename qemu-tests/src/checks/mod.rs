@@ -54,7 +54,7 @@ impl std::fmt::Display for SkippedCheckError {
 impl std::error::Error for SkippedCheckError {}
 
 /// Time limit of a check, on a slow host that has not compiled anything yet.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Time limit of a check that runs only with `--long`.
 const LONG_CHECK_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
 /// Time limit for building the release's programs.

@@ -45,7 +45,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "The first command in the README starts a Ready node",
         requirements: Requirements { firmware: true, memory_mib: 4096, ..ONE_MACHINE },
-        schedule: Schedule::LongRunsOnly,
+        schedule: Schedule::Sampled(11),
         run: check_image_boot_command,
     },
     Scenario {
@@ -242,7 +242,10 @@ fn bootstrap_with_and_check_workloads(
     let founder = env.await_ready(machine)?;
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
     workload::check_workload(&founder)?;
-    check_contains(&founder.machine.console().text(), &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
+    // The console of the image for bare metal is the screen, which the tests do not read.
+    if env.requirements.release != TestRelease::BareMetal {
+        check_contains(&founder.machine.console().text(), &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
+    }
     let expected = format!("v{}", env.lab.kubernetes_version);
     let kubelet = ["get", "node", &founder.node_name, "-o", "jsonpath={.status.nodeInfo.kubeletVersion}"];
     let kubelet = founder.kubectl.run(&kubelet)?;

@@ -83,7 +83,7 @@ fn check_missing_etcd_data(env: &mut TestEnvironment) -> Result<()> {
         let reason = text.find(paths::ETCD_DATABASE)?;
         text[reason..].find("restore /var/lib/etcd from a snapshot").map(drop)
     })?;
-    ensure!(await_etcd_port(env, ETCD_START_TIMEOUT).is_err(), "etcd was started");
+    ensure!(await_etcd_port(env, 0, ETCD_START_TIMEOUT).is_err(), "etcd was started");
     // A clean shutdown, so that everything written is on the disk.
     stop_machine(&mut *machine)?;
     ensure!(

@@ -1,5 +1,5 @@
-//! Power cuts during the first boot, which the next boot completes without changing the cluster ID; and a power
-//! cut of all control planes at once.
+//! Power cuts during the first boot, which the next boot completes without changing the cluster ID; power cuts while
+//! a control plane joins; and a power cut of all control planes at once.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -47,35 +47,49 @@ const STEP_CUT_DELAY_MS: Range<u64> = 0..20;
 /// log.
 const ETCD_CUT_DELAY_MS: Range<u64> = 0..1500;
 
-fn check_power_cut_during_first_boot(env: &mut TestEnvironment) -> Result<()> {
-    let disk = env.create_disk()?;
-    write_cache::attach_cache(&disk)?;
-    let spec = env.build_init_spec(&disk);
+/// What a machine is writing when its power is cut.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum CutMoment<'a> {
+    /// The boot has done the step with this name, and this many more. If it needs fewer, the machine is configured.
+    AfterStep(&'a str, u64),
+    /// etcd starts on the machine with this index.
+    EtcdStart(u8),
+}
+
+/// Starts a machine, cuts its power at `moment`, and loses writes that its disk had not flushed. Returns a text that
+/// says what the cut has hit.
+///
+/// # Errors
+/// The moment does not come.
+pub(super) fn start_and_cut_power(env: &mut TestEnvironment, spec: &MachineSpec, moment: CutMoment) -> Result<String> {
+    write_cache::attach_cache(&spec.disk)?;
     let power_on = Instant::now();
-    let mut machine = env.start_machine(spec)?;
-    let delay_range = if env.random.next_in_range(0..2) == 0 {
-        await_bootstrap_step(&*machine, env.random.next_in_range(STEPS_BEFORE_CUT))?;
-        STEP_CUT_DELAY_MS
-    } else {
-        await_etcd_port(env, READY_TIMEOUT)?;
-        ETCD_CUT_DELAY_MS
+    let mut machine = env.start_machine(spec.clone())?;
+    let delay_range = match moment {
+        CutMoment::AfterStep(name, further) => await_step(&*machine, name, further).map(|()| STEP_CUT_DELAY_MS)?,
+        CutMoment::EtcdStart(index) => await_etcd_port(env, index, READY_TIMEOUT).map(|()| ETCD_CUT_DELAY_MS)?,
     };
     std::thread::sleep(Duration::from_millis(env.random.next_in_range(delay_range)));
     machine.cut_power()?;
-    let uptime = power_on.elapsed().as_secs_f64();
-    let loss = write_cache::lose_unflushed_writes(&disk, &mut env.random)?;
+    let (uptime, step) = (power_on.elapsed().as_secs_f64(), find_last_step(&*machine));
+    let LostWrites { unflushed, lost } = write_cache::lose_unflushed_writes(&spec.disk, &mut env.random)?;
+    Ok(format!("power cut {uptime:.1} s after power-on, after {step:?}; lost {lost} of {unflushed} unflushed writes"))
+}
+
+fn check_power_cut_during_first_boot(env: &mut TestEnvironment) -> Result<()> {
+    let (disk, seed_step) = (env.create_disk()?, PlanStep::Seed.to_string());
+    let moment = match env.random.next_in_range(0..2) {
+        0 => CutMoment::AfterStep(&seed_step, env.random.next_in_range(STEPS_BEFORE_CUT)),
+        _ => CutMoment::EtcdStart(0),
+    };
+    let cut = start_and_cut_power(env, &env.build_init_spec(&disk), moment)?;
     let (before, etcd_state) = inspect_recovered_var(&disk, |var| {
         let count = |path: &str| if var.host_path(path).exists() { "a" } else { "no" };
         let etcd_state = format!("{} database, {} log", count(paths::ETCD_DATABASE), count(paths::ETCD_WAL));
         Ok((read_cluster_id(var)?, etcd_state))
     })?;
-    println!(
-        "       power cut {uptime:.1} s after power-on, after \"{}\"; lost {} of {} unflushed writes; {}; etcd has {etcd_state}",
-        find_last_step(&*machine),
-        loss.lost,
-        loss.unflushed,
-        if before.is_some() { "the cluster has an id" } else { "the cluster has no id yet" },
-    );
+    let id_state = if before.is_some() { "an id" } else { "no id yet" };
+    println!("       {cut}; the cluster has {id_state}; etcd has {etcd_state}");
     let mut founder = env.bootstrap_cluster(&disk)?;
     if founder.machine.report().text().contains(&format!("remove {}", paths::ETCD_MEMBER)) {
         println!("       etcd had no complete data yet, and started again");
@@ -125,28 +139,26 @@ pub(super) fn check_power_cut_of_all(
     kubectl.run(&["get", "configmap", "last-change"]).context("the cluster lost its last change").map(drop)
 }
 
-/// Waits until this many steps have followed the creation of the cluster's seed, or until the machine is
-/// configured.
-fn await_bootstrap_step(machine: &dyn Machine, steps: u64) -> Result<()> {
-    let seed = PlanStep::Seed.to_string();
-    machine.report().wait_for("the bootstrap steps on the report channel", OUTPUT_TIMEOUT, |text| {
+/// Waits until this many steps have followed the one with this name, or until the machine is configured.
+fn await_step(machine: &dyn Machine, name: &str, steps: u64) -> Result<()> {
+    machine.report().wait_for("the boot's steps on the report channel", OUTPUT_TIMEOUT, |text| {
         let events = report_channel::parse_events(text);
         let is_configured =
             events.iter().any(|event| matches!(&event.kind, EventKind::Phase { name } if name == "configured"));
-        let since_seed =
-            events.iter().skip_while(|event| !matches!(&event.kind, EventKind::Step { step, .. } if *step == seed));
-        (is_configured || since_seed.count() as u64 > steps).then_some(())
+        let since_step =
+            events.iter().skip_while(|event| !matches!(&event.kind, EventKind::Step { step, .. } if step == name));
+        (is_configured || since_step.count() as u64 > steps).then_some(())
     })
 }
 
-/// Waits until etcd on the founder listens for other members. Next it opens its data.
+/// Waits until etcd on the machine with this index listens for other members. Next it opens its data.
 ///
 /// # Errors
 /// It does not listen within `limit`.
-pub(super) fn await_etcd_port(env: &TestEnvironment, limit: Duration) -> Result<()> {
+pub(super) fn await_etcd_port(env: &TestEnvironment, index: u8, limit: Duration) -> Result<()> {
     let namespace = Path::new("/run/netns").join(env.network.namespace());
     let namespace = File::open(&namespace).with_context(|| format!("can't open {}", namespace.display()))?;
-    let address: SocketAddr = format!("{}:2380", TestNetwork::machine_address(0)).parse()?;
+    let address: SocketAddr = format!("{}:2380", TestNetwork::machine_address(index)).parse()?;
     let interval = Duration::from_millis(10);
     // Only this thread enters the machines' network namespace.
     let await_port = || {

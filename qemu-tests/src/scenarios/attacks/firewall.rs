@@ -163,8 +163,11 @@ pub fn check_port_forward_cannot_reach_enrolment(kubectl: &Kubectl) -> Result<()
     let dropped_before = count_dropped_packets(&list_rules(kubectl, FOUNDER)?, "input");
     let forwarded = kubectl.forward_port(&derive_node_pod_name(Some(FOUNDER)), ports::ENROLMENT)?;
     await_condition("the firewall to drop a connection from a forwarded port", || {
-        // No reply arrives, so this request is expected to fail.
-        let _ = forwarded.create_object("/", &json!({}), Duration::from_secs(5));
+        // curl's error 7 says that kubectl does not listen yet, and 28 that nothing has answered.
+        let outcome = format!("{:?}", forwarded.create_object("/", &json!({}), Duration::from_secs(5)));
+        if !["curl: (7)", "curl: (28)"].iter().any(|error| outcome.contains(error)) {
+            return PollOutcome::Impossible(format!("the connection got through: {outcome}"));
+        }
         match list_rules(kubectl, FOUNDER) {
             Ok(rules) if count_dropped_packets(&rules, "input") > dropped_before => PollOutcome::Met(()),
             Ok(rules) => PollOutcome::Pending(rules),
