@@ -103,8 +103,7 @@ pub struct TestEnvironment<'a> {
     pub random: SeededRandom,
     /// The lab of the release that joining machines have, and the backend that they run on.
     pub joining_lab: Option<(&'a Lab, &'a dyn Backend)>,
-    /// What the scenario needs.
-    pub requirements: Requirements,
+    requirements: Requirements,
     boot_count: u32,
 }
 

@@ -40,7 +40,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "A founder from the image for bare metal serves workloads",
         requirements: Requirements { firmware: true, memory_mib: 4096, release: TestRelease::BareMetal, ..ONE_MACHINE },
         schedule: Schedule::LongRunsOnly,
-        run: check_command_line_role,
+        run: check_bare_metal_image,
     },
     Scenario {
         name: "The first command in the README starts a Ready node",
@@ -217,6 +217,12 @@ fn check_image_boot_command(env: &mut TestEnvironment) -> Result<()> {
     Ok(())
 }
 
+fn check_bare_metal_image(env: &mut TestEnvironment) -> Result<()> {
+    // This image prints to the screen, and the tests read the serial port. The last console is the one that counts.
+    let use_serial_console = |spec: &mut MachineSpec| spec.kernel_parameters.push("console=ttyS0".into());
+    stop_machine(&mut *bootstrap_with_and_check_workloads(env, use_serial_console)?.machine)
+}
+
 fn check_command_line_role(env: &mut TestEnvironment) -> Result<()> {
     stop_machine(&mut *bootstrap_and_check_workloads(env)?.machine)
 }
@@ -242,10 +248,7 @@ fn bootstrap_with_and_check_workloads(
     let founder = env.await_ready(machine)?;
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
     workload::check_workload(&founder)?;
-    // The console of the image for bare metal is the screen, which the tests do not read.
-    if env.requirements.release != TestRelease::BareMetal {
-        check_contains(&founder.machine.console().text(), &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
-    }
+    check_contains(&founder.machine.console().text(), &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
     let expected = format!("v{}", env.lab.kubernetes_version);
     let kubelet = ["get", "node", &founder.node_name, "-o", "jsonpath={.status.nodeInfo.kubeletVersion}"];
     let kubelet = founder.kubectl.run(&kubelet)?;
