@@ -125,7 +125,7 @@ pub fn judge_mutation<'a>(tests: &'a [UnitTest<'_>], mutation: usize) -> Result<
         let timeout = HANG_TIMEOUT.0 + test.duration * HANG_TIMEOUT.1;
         let passes = |mutation| test.binary.run_test(&test.name, mutation, timeout).map(|run| run.status.success());
         // On a busy host, a test with a deadline may fail by itself. That must not count as a detection.
-        if !passes(Some(mutation))? && passes(None)? {
+        if !passes(Some(mutation))? && passes(None)? && !passes(Some(mutation))? {
             return Ok(Verdict::Detected(&test.name));
         }
         (spent, passed) = (spent + test.duration, passed + 1);
@@ -166,11 +166,13 @@ mod tests {
         let workspace = std::env::temp_dir().join(format!("kubeboot-mutations-{}", std::process::id()));
         std::fs::create_dir_all(workspace.join("init/kubeboot")).unwrap();
         let binary = TestBinary { path: workspace.join("tests"), workspace };
-        std::fs::write(&binary.path, "#!/bin/sh\n[ $2 = strict ] && [ \"$KUBEBOOT_MUTATION\" != 1 ]\n").unwrap();
+        let script = "#!/bin/sh\n[ $2 = flaky ] && { mkdir failed-once && exit 1; exit 0; }\n\
+                      [ $2 = strict ] && [ \"$KUBEBOOT_MUTATION\" != 1 ]\n";
+        std::fs::write(&binary.path, script).unwrap();
         std::fs::set_permissions(&binary.path, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let tests = [create_test(&binary, "broken"), create_test(&binary, "strict")];
+        let tests = ["broken", "flaky", "strict"].map(|name| create_test(&binary, name));
         let verdicts = [1, 2, 3].map(|mutation| judge_mutation(&tests, mutation).unwrap());
         std::fs::remove_dir_all(&binary.workspace).unwrap();
-        assert!(matches!(verdicts, [Verdict::Detected("strict"), Verdict::Survived(2), Verdict::Survived(0)]));
+        assert!(matches!(verdicts, [Verdict::Detected("strict"), Verdict::Survived(3), Verdict::Survived(0)]));
     }
 }

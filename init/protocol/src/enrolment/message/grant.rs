@@ -167,3 +167,17 @@ fn read_secrets(from: &mut Decoder<'_>) -> Result<Vec<HeldKey>, DecodeError> {
     }
     Ok(list)
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::enrolment::message::grant::*;
+
+    /// A machine of another release must read each key as the same one.
+    #[test]
+    fn numbers_of_keys_never_change() {
+        let numbers = SharedKey::ALL.map(|key| format!("{} {key:?}", encode_shared_key(key))).join(", ");
+        let expected = "1 Authority(Cluster), 2 Authority(FrontProxy), 3 Authority(Etcd), 4 Authority(KubeletServing), \
+                        5 ServiceAccount, 6 Encryption, 7 Identity";
+        assert_eq!(numbers, expected);
+    }
+}
