@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use image_builder::qemu::create_secret_file;
@@ -250,17 +250,6 @@ impl<'a> TestEnvironment<'a> {
         disk::create_disk(&lab.image, &spec.disk, DISK_SIZE_MIB)?;
         spec.name = format!("{}-{}", spec.name, lab.kubernetes_version);
         self.start_machine_on(backend, spec)
-    }
-
-    /// Powers a machine on, and cuts its power after this time.
-    ///
-    /// # Errors
-    /// The backend can't start it.
-    pub fn start_and_cut_power(&mut self, spec: MachineSpec, uptime: Duration) -> Result<()> {
-        let power_on = Instant::now();
-        let mut machine = self.start_machine(spec)?;
-        std::thread::sleep(uptime.saturating_sub(power_on.elapsed()));
-        machine.cut_power()
     }
 
     /// Starts a founder with this disk and waits until it is Ready. On a new disk it bootstraps a cluster.

@@ -79,6 +79,8 @@ pub const MANIFESTS: &str = "/etc/kubernetes/manifests";
 pub const ETCD_DATA: &str = "/var/lib/etcd";
 /// The directory with all of etcd's data, which etcd creates when it starts for the first time.
 pub const ETCD_MEMBER: &str = "/var/lib/etcd/member";
+/// The directory with etcd's database, and with the snapshots that the leader sends.
+pub const ETCD_DATABASE_FOLDER: &str = "/var/lib/etcd/member/snap";
 /// etcd's database, which etcd creates when it starts for the first time.
 pub const ETCD_DATABASE: &str = "/var/lib/etcd/member/snap/db";
 /// etcd's write-ahead log, `*.wal`. etcd creates it after the database, and before it confirms anything to a

@@ -242,6 +242,7 @@ impl ReleasePrograms {
 }
 
 fn run_join_tests() -> Result<TestCounts> {
+    host::ensure_packages(&["e2fsprogs"])?;
     let programs = ReleasePrograms::link_programs(&Cache::open()?)?;
     run_ignored_tests(&["--lib", "::real::"], &programs.environment_variables())
 }

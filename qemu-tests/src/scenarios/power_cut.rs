@@ -15,6 +15,7 @@ use model::plan::PlanStep;
 use model::plan::record::ClusterRecord;
 use model::timeline::EventKind;
 use nix::sched::{CloneFlags, setns};
+use rustix::fs::{IFlags, ioctl_getflags};
 
 use crate::disk::{self, MountedVar};
 use crate::kubectl::Kubectl;
@@ -96,7 +97,7 @@ fn check_power_cut_during_first_boot(env: &mut TestEnvironment) -> Result<()> {
     }
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
     founder.machine.cut_power()?;
-    let after = inspect_recovered_var(&disk, read_cluster_id)?;
+    let after = inspect_recovered_var(&disk, |var| check_durable_renames(var).and_then(|()| read_cluster_id(var)))?;
     ensure!(
         after.as_ref() == Some(&founder.cluster_id),
         "the disk has the cluster id {after:?}, expected {}",
@@ -106,6 +107,14 @@ fn check_power_cut_during_first_boot(env: &mut TestEnvironment) -> Result<()> {
         before.is_none() || before == after,
         "the cluster id was {before:?} after the power cut, and is {after:?} now"
     );
+    Ok(())
+}
+
+/// Checks that the directory of etcd's database has the attribute `D`, without which a power cut can lose a snapshot.
+fn check_durable_renames(var: &MountedVar) -> Result<()> {
+    let folder = var.host_path(paths::ETCD_DATABASE_FOLDER);
+    let flags = ioctl_getflags(File::open(&folder).with_context(|| format!("can't open {}", folder.display()))?)?;
+    ensure!(flags.contains(IFlags::DIRSYNC), "{} has the attributes {flags:?}", paths::ETCD_DATABASE_FOLDER);
     Ok(())
 }
 

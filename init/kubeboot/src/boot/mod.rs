@@ -32,7 +32,7 @@ pub use remote_files::download_remote_files;
 pub use reporter::{BootReporter, CommandError};
 
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::etcd::snapshots;
+use crate::host::kubernetes::etcd::{self, snapshots};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, os, sources};
 use crate::host::node::node_files;
@@ -101,6 +101,10 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
         start_unit(reporter, "kubeboot-images.service");
     }
     execute_plan(root, reporter, &mut context)?;
+    if let Err(error) = etcd::make_renames_durable(root) {
+        let folder = paths::ETCD_DATA;
+        reporter.note(&format!("can't set the attribute D of {folder}: {error}. A power cut may damage etcd's data"));
+    }
     render_kubernetes_files(root, reporter, &context)?;
     save_effective_settings(root, context.settings(), context.mtu)?;
     let _ = files::remove_file(&root.path(paths::LAST_ERROR));

@@ -49,22 +49,10 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "A control plane whose power is cut while it joins completes the join at its next boot",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
         schedule: Schedule::Sampled(8),
-        run: |env| check_power_cuts_during_join(env, cut_power_at_random_times),
-    },
-    // This one fails today: the cluster loses etcd's quorum for good (docs/testing.md, "Known faults").
-    Scenario {
-        name: "A joining control plane that loses unflushed writes completes the join at its next boot",
-        requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::LongRunsOnly,
-        run: |env| check_power_cuts_during_join(env, cut_power_during_writes),
+        run: check_power_cuts_during_join,
     },
 ];
 
-/// How often the power of a joining control plane is cut at a random time.
-const POWER_CUTS: usize = 4;
-/// How many milliseconds after power-on the power is cut. On an idle host, the API server starts shortly before the
-/// end of this range.
-const POWER_CUT_RANGE_MS: Range<u64> = 5_000..30_000;
 /// How many steps after its admission the power of a joining control plane is cut. These steps write its files.
 const STEPS_AFTER_ADMISSION: Range<u64> = 0..24;
 
@@ -145,10 +133,7 @@ fn check_power_loss_of_all(env: &mut TestEnvironment) -> Result<()> {
 
 /// Cuts the power of a joining control plane several times, then lets it finish. Once it has a vote, etcd has no
 /// quorum while it is off.
-fn check_power_cuts_during_join(
-    env: &mut TestEnvironment,
-    cut_power: fn(&mut TestEnvironment, &MachineSpec) -> Result<()>,
-) -> Result<()> {
+fn check_power_cuts_during_join(env: &mut TestEnvironment) -> Result<()> {
     let tokens = ClusterTokens::new(env);
     let images = env.create_image_volume()?;
     let spec = build_founder_spec(env, &tokens, &images)?;
@@ -157,22 +142,13 @@ fn check_power_cuts_during_join(
     let ControlPlane { name, index } = CONTROL_PLANES[1];
     let spec = build_joining_spec(env, NodeRole::ControlPlane, name, index, &tokens, &images)?;
     let kubectl = &founder.kubectl;
-    cut_power(env, &spec)?;
+    cut_power_during_writes(env, &spec)?;
     let mut second = env.start_machine(spec)?;
     await_node_ready(kubectl, name, &*second)
         .and_then(|()| await_api_servers(kubectl, &CONTROL_PLANES[..2]))
         .and_then(|()| check_voting_members(kubectl, &CONTROL_PLANES[..2]))
         .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
     stop_machines([&mut *second, &mut *founder.machine])
-}
-
-fn cut_power_at_random_times(env: &mut TestEnvironment, spec: &MachineSpec) -> Result<()> {
-    for _ in 0..POWER_CUTS {
-        let uptime = Duration::from_millis(env.random.next_in_range(POWER_CUT_RANGE_MS));
-        env.start_and_cut_power(spec.clone(), uptime)?;
-        println!("       power cut {:.1} s after power-on", uptime.as_secs_f64());
-    }
-    Ok(())
 }
 
 fn cut_power_during_writes(env: &mut TestEnvironment, spec: &MachineSpec) -> Result<()> {

@@ -33,7 +33,8 @@ impl Drop for TestProcess {
     }
 }
 
-fn spawn_program(program: &Path, arguments: &[String], log: &Path) -> TestProcess {
+/// Starts a program that writes its errors to `log`.
+pub(crate) fn spawn_program(program: &Path, arguments: &[String], log: &Path) -> TestProcess {
     let log = std::fs::File::create(log).unwrap();
     let command = Command::new(program).args(arguments).stdout(Stdio::null()).stderr(log).spawn();
     TestProcess(command.unwrap_or_else(|error| panic!("{}: {error}", program.display())))

@@ -2,11 +2,13 @@
 //! certificate is the one of the health probes.
 
 pub mod backup;
+mod data_directory;
 mod joining;
 pub mod snapshots;
 
 use std::net::{IpAddr, SocketAddr};
 
+pub use data_directory::make_renames_durable;
 pub use joining::{ControlPlanes, EtcdJoinError, join_as_learner};
 use model::certificates::{CertificateAuthority, CertificateFiles, LeafCertificate};
 use model::console_text::ErrorReport;
@@ -294,5 +296,7 @@ fn promote_learner_via(
     Ok(PromotionOutcome::Promoted)
 }
 
+#[cfg(test)]
+mod real;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,117 @@
+//! Tests a power cut with real etcd members and a real ext4.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use model::{etcd, paths};
+use serde_json::{Value, json};
+
+use crate::host::enrolment::tests::real::{TestProcess, read_log_end, spawn_program};
+use crate::host::kubernetes::etcd::make_renames_durable;
+use crate::host::root::SystemRoot;
+use crate::host::{process, wait};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A member of etcd on loopback.
+struct TestMember {
+    name: &'static str,
+    client_url: &'static str,
+    peer_url: &'static str,
+}
+
+const LEADER: TestMember =
+    TestMember { name: "leader", client_url: "http://127.0.0.1:16379", peer_url: "http://127.0.0.1:16380" };
+const LEARNER: TestMember =
+    TestMember { name: "learner", client_url: "http://127.0.0.1:16381", peer_url: "http://127.0.0.1:16382" };
+
+impl TestMember {
+    fn start(&self, data: &Path, others: &[TestMember], log: &Path) -> TestProcess {
+        let members: Vec<_> = others.iter().chain([self]).map(|one| format!("{}={}", one.name, one.peer_url)).collect();
+        let flags = [
+            format!("--name={}", self.name),
+            // The leader sends a snapshot only if it has compacted its log.
+            "--snapshot-count=5".to_owned(),
+            "--snapshot-catchup-entries=2".to_owned(),
+            format!("--data-dir={}", data.display()),
+            format!("--listen-client-urls={}", self.client_url),
+            format!("--advertise-client-urls={}", self.client_url),
+            format!("--listen-peer-urls={}", self.peer_url),
+            format!("--initial-advertise-peer-urls={}", self.peer_url),
+            format!("--initial-cluster={}", members.join(",")),
+            format!("--initial-cluster-state={}", if others.is_empty() { "new" } else { "existing" }),
+        ];
+        spawn_program(Path::new(&std::env::var_os("ETCD").expect("expected ETCD")), &flags, log)
+    }
+
+    /// Repeats a request until the member accepts it.
+    fn send_request(&self, (path, body): etcd::EtcdRequest, log: &Path) -> Value {
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        let client = reqwest::blocking::Client::builder().no_proxy().build().unwrap();
+        let send = || client.post(format!("{}{path}", self.client_url)).body(body.to_string()).send();
+        let answer = wait::wait_until(self.name, TIMEOUT, POLL_INTERVAL, || {
+            send().and_then(|answer| answer.error_for_status()?.text()).map_err(|error| error.to_string())
+        });
+        serde_json::from_str(&answer.unwrap_or_else(|error| panic!("{error}\n{}", read_log_end(log)))).unwrap()
+    }
+}
+
+/// A mounted disk image. Its journal is written only when a program asks for it.
+struct MountedDisk(PathBuf);
+
+impl MountedDisk {
+    fn mount(image: &Path, folder: &Path) -> Self {
+        run_program("mount", &["-o", "loop,commit=600"], &[image, folder]);
+        MountedDisk(folder.to_owned())
+    }
+}
+
+impl Drop for MountedDisk {
+    fn drop(&mut self) {
+        let _ = process::run_program("umount", &[&self.0.to_string_lossy()], TIMEOUT);
+    }
+}
+
+fn run_program(program: &str, options: &[&str], paths: &[&Path]) {
+    let arguments: Vec<&str> = options.iter().copied().chain(paths.iter().map(|path| path.to_str().unwrap())).collect();
+    process::run_program(program, &arguments, TIMEOUT).unwrap_or_else(|error| panic!("{error}"));
+}
+
+/// `ETCD=PATH cargo test -p kubeboot --lib etcd::real -- --ignored --nocapture`
+#[test]
+#[ignore = "needs root, etcd and e2fsprogs"]
+fn new_member_keeps_the_leaders_snapshot_after_a_power_cut() {
+    let folder = tempfile::tempdir().unwrap();
+    let [leader_data, leader_log, log, image, image_after_cut, mount_point] =
+        ["leader", "leader.log", "learner.log", "disk", "disk-after-cut", "root"].map(|name| folder.path().join(name));
+    let _leader = LEADER.start(&leader_data, &[], &leader_log);
+    for _ in 0..30 {
+        LEADER.send_request(("/v3/kv/put", json!({"key": "a2V5", "value": "a2VwdA=="})), &leader_log);
+    }
+    LEADER.send_request(etcd::add_learner(LEARNER.peer_url), &leader_log);
+
+    std::fs::File::create(&image).unwrap().set_len(1 << 30).unwrap();
+    std::fs::create_dir(&mount_point).unwrap();
+    run_program("mkfs.ext4", &["-q"], &[&image]);
+    let disk = MountedDisk::mount(&image, &mount_point);
+    let root = SystemRoot::at(&mount_point);
+    let data = root.path(paths::ETCD_DATA);
+    std::fs::create_dir_all(&data).unwrap();
+    make_renames_durable(&root).unwrap();
+    let learner = LEARNER.start(&data, &[LEADER], &log);
+    wait::wait_until("the learner to apply a snapshot", TIMEOUT, POLL_INTERVAL, || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        text.contains("closed old backend file").then_some(()).ok_or_else(|| read_log_end(&log))
+    })
+    .unwrap();
+
+    // The image holds what has reached the disk. The rest is in the memory of the mounted file system.
+    drop(learner);
+    run_program("cp", &["--sparse=always"], &[&image, &image_after_cut]);
+    drop(disk);
+    let _disk = MountedDisk::mount(&image_after_cut, &mount_point);
+    let _learner = LEARNER.start(&data, &[LEADER], &log);
+    let answer = LEARNER.send_request(("/v3/kv/range", json!({"key": "a2V5", "serializable": true})), &log);
+    assert_eq!(answer["kvs"][0]["value"], "a2VwdA==", "{answer}");
+}
