@@ -39,7 +39,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A founder from the image for bare metal serves workloads",
         requirements: Requirements { firmware: true, memory_mib: 4096, release: TestRelease::BareMetal, ..ONE_MACHINE },
-        schedule: Schedule::LongRunsOnly,
+        schedule: Schedule::Sampled(14),
         run: check_bare_metal_image,
     },
     Scenario {
