@@ -1,9 +1,9 @@
 //! Protects etcd's data directory from a power cut that follows a rename.
 //!
-//! A member that gets the leader's snapshot renames it over its own database, and does not flush the directory. It
-//! then closes the old database, which writes the snapshot's index into it and flushes it. If a power cut loses the
-//! rename, etcd takes the old database for up to date. A new member then panics at every start (`failed to update;
-//! member unknown`), although it may have a vote already. etcd 3.6.16 does this.
+//! A member that receives the leader's snapshot renames it over its own database, and does not flush the directory.
+//! It then closes the old database, which writes the snapshot's index into it and flushes it. If a power cut loses
+//! the rename, etcd 3.6.16 takes the old database for up to date. A new member, which may have a vote already, then
+//! panics at every start: `failed to update; member unknown`.
 
 use std::fs::File;
 use std::io;
