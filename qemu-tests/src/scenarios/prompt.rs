@@ -3,8 +3,10 @@
 use anyhow::{Result, ensure};
 
 use super::join::{
-    ClusterTokens, WORKER, await_node_ready, build_founder_spec, build_worker_spec, read_admission_seconds,
+    ClusterTokens, FOUNDER, WORKER, await_node_ready, build_founder_spec, build_worker_spec, read_admission_seconds,
 };
+use super::workload;
+use crate::machine::MachineSpec;
 use crate::machine::network::TestNetwork;
 use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, Requirements, Scenario, Schedule, TestEnvironment, stop_machines};
 
@@ -17,7 +19,7 @@ pub const SCENARIOS: &[Scenario] = &[
         run: check_init_at_prompt,
     },
     Scenario {
-        name: "A machine without a role joins a cluster at the prompt with a token",
+        name: "A machine without a role joins at the prompt, with a token from the founder's prompt",
         requirements: Requirements { keyboard: true, machine_count: 2, ..ONE_MACHINE },
         schedule: Schedule::Sampled(4),
         run: check_join_at_prompt,
@@ -39,22 +41,33 @@ fn check_init_at_prompt(env: &mut TestEnvironment) -> Result<()> {
 }
 
 fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
-    let tokens = ClusterTokens::new(env);
-    let images = env.create_image_volume()?;
-    let spec = build_founder_spec(env, &tokens, &images)?;
-    let machine = env.start_machine(spec)?;
-    let mut spec = build_worker_spec(env, &tokens, &images)?;
-    spec.kernel_parameters
-        .retain(|parameter| !parameter.starts_with("kubeboot.role=") && !parameter.starts_with("kubeboot.join="));
-    spec.credentials.clear();
-    let mut worker = env.start_machine(spec)?;
+    let (unused_tokens, images) = (ClusterTokens::new(env), env.create_image_volume()?);
+    let specs = [build_founder_spec(env, &unused_tokens, &images)?, build_worker_spec(env, &unused_tokens, &images)?];
+    let [founder_spec, worker_spec] = specs.map(remove_role_and_token);
+    let (mut machine, mut worker) = (env.start_machine(founder_spec)?, env.start_machine(worker_spec)?);
+    machine.console().wait_for_text("kubeboot> ", OUTPUT_TIMEOUT)?;
+    machine.type_line("token generate")?;
+    let token = machine.console().wait_for("both join tokens", OUTPUT_TIMEOUT, |text| {
+        let (before, _) = text.split_once("kubeboot.role=control-plane kubeboot.token=kb1c-")?;
+        before.rsplit_once("kubeboot.role=worker kubeboot.token=").map(|(_, token)| token.trim().to_owned())
+    })?;
+    machine.type_line("init")?;
     let mut founder = env.await_ready(machine)?;
     worker.console().wait_for_text("kubeboot> ", OUTPUT_TIMEOUT)?;
     worker.type_line(&format!("join {}", TestNetwork::machine_address(0)))?;
     worker.console().wait_for_text("which is not shown: ", OUTPUT_TIMEOUT)?;
-    worker.type_line(tokens.worker())?;
+    worker.type_line(&token)?;
     await_node_ready(&founder.kubectl, WORKER, &*worker)?;
-    ensure!(!worker.console().text().contains(tokens.worker()), "the console shows the token");
+    ensure!(!worker.console().text().contains(&token), "the console shows the token");
+    let journal = workload::run_on_node(&founder.kubectl, Some(FOUNDER), &["journalctl", "--no-pager"])?;
+    ensure!(journal.contains("kubelet") && !journal.contains(&token), "the founder's journal has the token");
     println!("       the worker got its certificates in {:.0} ms", read_admission_seconds(&*worker)? * 1000.0);
     stop_machines([&mut *worker, &mut *founder.machine])
+}
+
+fn remove_role_and_token(mut spec: MachineSpec) -> MachineSpec {
+    spec.kernel_parameters
+        .retain(|parameter| !parameter.starts_with("kubeboot.role=") && !parameter.starts_with("kubeboot.join="));
+    spec.credentials.clear();
+    spec
 }

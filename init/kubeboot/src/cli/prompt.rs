@@ -2,16 +2,17 @@
 
 use model::exit::Exit;
 use model::sources::manual::TypedArguments;
+use model::token::Seed;
 use model::{console_text, paths};
 use zeroize::Zeroizing;
 
 use crate::boot::CommandError;
 use crate::cli::init::{BootProgress, PrintNote};
 use crate::cli::{init, join};
-use crate::host::files;
 use crate::host::machine::console::Console;
 use crate::host::machine::{releases, sources};
 use crate::host::root::SystemRoot;
+use crate::host::{files, random};
 
 /// The number of lines that the prompt reads before it gives up, because a serial line can produce endless noise.
 const MAX_LINES: usize = 1000;
@@ -37,13 +38,23 @@ pub fn run(_: &Args) -> Exit {
         // The debug image has a shell on this console, which offers the same commands.
         return Exit::Success;
     }
+    let mut generated_seed = None;
     for _ in 0..MAX_LINES {
         let Ok(Some(line)) = console.ask("kubeboot> ") else { return Exit::NoRole };
         match parse_command(&line) {
             PromptCommand::Empty => {}
             PromptCommand::Unknown => console.print(|colors| console_text::render_prompt_help(false, colors)),
+            PromptCommand::GenerateTokens => {
+                let seed = generated_seed.get_or_insert_with(|| Seed::new(random::generate_bytes()));
+                console.print_secret(|colors| console_text::render_requested_tokens(seed, colors));
+            }
             // The errors are already on the console, and the user can correct the command and try again.
             PromptCommand::Init(TypedArguments { token, settings, .. }) => {
+                if token.is_some() && generated_seed.take().is_some() {
+                    let note = "The cluster gets the seed that you typed, so the tokens above admit no machine.";
+                    console.print(|colors| console_text::format_note(note, colors));
+                }
+                let token = token.or_else(|| generated_seed.as_ref().map(Seed::to_text));
                 if run_on_console(&mut console, |note| init::bootstrap_cluster(&root, note, token, &settings)) {
                     return Exit::Success;
                 }
@@ -77,17 +88,22 @@ fn run_on_console(console: &mut Console, run: impl FnOnce(PrintNote) -> Result<B
 enum PromptCommand {
     Empty,
     Unknown,
+    /// Shows the join tokens of the cluster that `init` will bootstrap. The prompt ends with `init`, so a node's console
+    /// gives nobody a token later.
+    GenerateTokens,
     Init(TypedArguments),
     /// Without an address, the machine searches the local network for a control plane.
     Join(TypedArguments),
 }
 
-/// Parses `init [TOKEN] [KEY=VALUE]…` or `join [ADDR] [TOKEN] [KEY=VALUE]…`, with or without a leading `kubeboot`.
+/// Parses `init [TOKEN] [KEY=VALUE]…`, `join [ADDR] [TOKEN] [KEY=VALUE]…` or `token generate`, with or without a
+/// leading `kubeboot`.
 fn parse_command(line: &str) -> PromptCommand {
     let (first, rest) = split_first_word(line);
     let (command, rest) = if first == "kubeboot" { split_first_word(rest) } else { (first, rest) };
     match (command, TypedArguments::parse_line(rest)) {
         ("", _) => PromptCommand::Empty,
+        ("token", _) if rest.trim() == "generate" => PromptCommand::GenerateTokens,
         ("init", Some(arguments)) if arguments.address.is_none() => PromptCommand::Init(arguments),
         ("join", Some(arguments)) => PromptCommand::Join(arguments),
         _ => PromptCommand::Unknown,
@@ -112,13 +128,14 @@ mod tests {
         match parse_command(line) {
             PromptCommand::Empty => "nothing".to_owned(),
             PromptCommand::Unknown => "unknown".to_owned(),
+            PromptCommand::GenerateTokens => "tokens".to_owned(),
             PromptCommand::Init(arguments) => describe("init", &arguments),
             PromptCommand::Join(arguments) => describe("join", &arguments),
         }
     }
 
     #[test]
-    fn prompt_accepts_only_init_and_join() {
+    fn prompt_accepts_only_its_three_commands() {
         for (line, expected) in [
             ("", "nothing"),
             ("  ", "nothing"),
@@ -133,6 +150,8 @@ mod tests {
             ("join 10.0.0.10", "join 10.0.0.10 -"),
             ("kubeboot join cp-1 kb1w-0", "join cp-1 kb1w-0"),
             ("join cp-1 kb1w-0 x", "unknown"),
+            ("kubeboot token  generate", "tokens"),
+            ("token create", "unknown"),
             ("ls", "unknown"),
         ] {
             assert_eq!(describe_command(line), expected, "{line}");

@@ -8,7 +8,9 @@ mod welcome;
 use std::time::Duration;
 
 pub use error_report::ErrorReport;
-pub use welcome::{ReadyCluster, ReadyWorker, render_next_worker, render_no_role, render_prompt_help};
+pub use welcome::{
+    ReadyCluster, ReadyWorker, render_next_worker, render_no_role, render_prompt_help, render_requested_tokens,
+};
 
 use crate::settings::pinned::SettingDifference;
 use crate::settings::{SettingError, SettingWarning};

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use crate::console_text::{ColorMode, TextStyle, format_duration, tokens};
 use crate::settings::Role;
-use crate::token::JoinToken;
+use crate::token::{JoinToken, NodeRole, Seed};
 
 /// The facts about a new cluster that the founder's console shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,6 +160,20 @@ pub fn render_next_worker(token: &JoinToken, address: IpAddr, colors: ColorMode)
     out
 }
 
+/// Returns the kernel parameters for machines that join the cluster of this seed, which `token generate` shows at the
+/// prompt. They are secret.
+pub fn render_requested_tokens(seed: &Seed, colors: ColorMode) -> Zeroizing<String> {
+    let mut out = Zeroizing::new(String::with_capacity(1024));
+    let title = "Now type init. For 24 h after that, other machines join with:";
+    out.push_str(&format!("\n{}\n", colors.apply(TextStyle::Strong, title)));
+    for (role, node_role) in [(Role::Worker, NodeRole::Worker), (Role::ControlPlane, NodeRole::ControlPlane)] {
+        let config = tokens::render_start_config(role, &seed.join_token(node_role).to_text(), None);
+        ["  ", &config.kernel_parameters, "\n"].into_iter().for_each(|part| out.push_str(part));
+    }
+    out.push_str("The second token gives access to the cluster's keys, and this console may be recorded.\n");
+    out
+}
+
 /// Explains how to give this machine a role. `has_shell` says whether people can log in to it, as on the debug image.
 pub fn render_no_role(has_shell: bool, colors: ColorMode) -> String {
     let title = colors.apply(TextStyle::Note, "This machine has no role yet, so it runs no Kubernetes.");
@@ -187,11 +201,15 @@ pub fn render_prompt_help(has_shell: bool, colors: ColorMode) -> String {
         false => ("init", "init kb1s-…", "join kb1w-…"),
         true => ("kubeboot init", "kubeboot init --token-file FILE", "kubeboot join --token-file FILE"),
     };
-    let width = join.chars().count() + 3;
+    let generate = "token generate";
+    let width = join.chars().count().max(generate.len()) + 3;
     let line = |command: &str, description: &str| {
         format!("  {} {description}\n", colors.apply(TextStyle::Strong, &format!("{command:<width$}")))
     };
+    // In a shell, `kubeboot token create` works at any time.
+    let tokens = (!has_shell).then(|| line(generate, "before init: show tokens for control planes and workers"));
     line(init, "bootstrap a cluster; to use it, add admin=\"ssh-ed25519 …\"")
         + &line(init_with_token, "bootstrap a cluster with this token")
+        + &tokens.unwrap_or_default()
         + &line(join, "join the token's cluster; if it is on another network, put HOST before the token")
 }
