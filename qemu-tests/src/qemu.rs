@@ -4,11 +4,12 @@
 use std::fs::File;
 use std::io::Read;
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use image_builder::cache::Cache;
 use image_builder::image::OsImage;
 use image_builder::qemu::{self, Accelerator, BootMethod, Drive, RunningMachine, find_free_port};
@@ -51,6 +52,10 @@ impl Backend for QemuBackend {
 
     fn has_keyboard(&self) -> bool {
         // The console only writes to a file.
+        false
+    }
+
+    fn has_write_cache(&self) -> bool {
         false
     }
 
@@ -114,6 +119,9 @@ impl Backend for QemuBackend {
         };
         let start = || machine.start(&self.tools);
         let running = if is_on_test_network { test_network.run_inside(start)? } else { start() }?;
+        // `image/boot` keeps the same log, which has a token.
+        let mode = running.console_log().metadata().context("can't inspect the console's log")?.mode() & 0o777;
+        ensure!(mode == 0o600, "the console's log has the mode {mode:o}, expected 600");
         let logs = [running.console_log(), running.report_file()];
         let process = Arc::new(Mutex::new(running));
         let [console, report] = logs.map(|log| {

@@ -80,6 +80,7 @@ pub fn select_backend<'a>(labs: &'a Labs, scenario: &Scenario) -> Result<(&'a La
     let is_suitable = |backend: &&dyn Backend| {
         (backend.has_firmware() || !requirements.firmware)
             && (backend.has_keyboard() || !requirements.keyboard)
+            && (backend.has_write_cache() || !requirements.write_cache)
             && (backend.has_shared_network() || requirements.machine_count == 1)
     };
     let backend = lab.backends.iter().map(|backend| &**backend).find(is_suitable);

@@ -17,7 +17,7 @@ use crate::test_image::TestRelease;
 use crate::transcript::take_last_lines;
 use crate::{disk, oci, volumes};
 
-/// A test on real machines.
+/// A test on virtual machines.
 pub struct Scenario {
     /// A sentence that is true if the scenario passes.
     pub name: &'static str,
@@ -48,6 +48,8 @@ pub struct Requirements {
     pub firmware: bool,
     /// A console that accepts input.
     pub keyboard: bool,
+    /// A disk that loses unflushed writes in a power cut.
+    pub write_cache: bool,
     /// How many machines run at once, on one network.
     pub machine_count: u8,
     /// Memory of each machine, in MiB.
@@ -71,6 +73,7 @@ impl Requirements {
 pub const ONE_MACHINE: Requirements = Requirements {
     firmware: false,
     keyboard: false,
+    write_cache: false,
     machine_count: 1,
     memory_mib: 2048,
     release: TestRelease::Default,

@@ -128,6 +128,9 @@ pub trait Backend: Send + Sync {
     /// Whether a scenario can type on the console.
     fn has_keyboard(&self) -> bool;
 
+    /// Whether a disk can lose unflushed writes in a power cut.
+    fn has_write_cache(&self) -> bool;
+
     /// Whether several machines share the test's network, each with its own address.
     fn has_shared_network(&self) -> bool;
 

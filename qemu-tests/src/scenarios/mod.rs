@@ -1,4 +1,4 @@
-//! The scenarios: tests of kubeboot on real machines.
+//! The scenarios: tests of kubeboot on virtual machines.
 
 use crate::scenario::Scenario;
 

@@ -30,7 +30,7 @@ use crate::wait::{PollOutcome, wait_until};
 /// The scenarios of this file. A test run can repeat this one with several seeds.
 pub const SCENARIOS: &[Scenario] = &[Scenario {
     name: POWER_CUT_SCENARIO,
-    requirements: Requirements { memory_mib: 2048, ..ONE_MACHINE },
+    requirements: Requirements { write_cache: true, ..ONE_MACHINE },
     schedule: Schedule::Always,
     run: check_power_cut_during_first_boot,
 }];

@@ -50,6 +50,10 @@ impl Backend for Uml {
         true
     }
 
+    fn has_write_cache(&self) -> bool {
+        true
+    }
+
     fn has_shared_network(&self) -> bool {
         true
     }

@@ -12,6 +12,7 @@ use protocol::enrolment::sample::messages::{
 use protocol::enrolment::sample::world::decode;
 use protocol::enrolment::transcript::{SignatureLabel, Transcript, compute_hint};
 
+use crate::host::enrolment::store::CONFIG_MAPS_PATH;
 use crate::host::enrolment::tests::agent::machine::ControlPlaneMachine;
 use crate::host::enrolment::tests::agent::network::{self, SourceAddresses};
 use crate::host::enrolment::tests::agent::*;
@@ -243,7 +244,11 @@ impl AttackRunner<'_> {
     /// A joining machine gets the same rejection for each of these tokens. Only the log shows the difference.
     fn use_expired_tokens(&mut self) {
         let now = clock::unix_seconds();
-        let (expired, _) = self.create_token(67, now - 3600, None);
+        let (expired, record) = build_token(&self.machine.identity_key(), NodeRole::Worker, 67, now - 3600, None);
+        // The agent deletes an expired token at once. A finalizer keeps this one.
+        let mut object = TokenObject::new(record).to_json();
+        object["metadata"]["finalizers"] = serde_json::json!(["kubeboot-tests.local/keep"]);
+        self.machine.api.post(CONFIG_MAPS_PATH, &object).unwrap();
         assert!(is_token_rejected(&self.expect_failed_join(
             "an expired token",
             expired,
