@@ -90,7 +90,8 @@ Examples:
 
 Exit status: 0 if everything passed, 1 if something failed, 2 if the tests could not run.
 Logs, journal and timeline of a failed machine are kept in ${XDG_CACHE_HOME:-~/.cache}/kubeboot/failures.
-Ctrl-C ends a run at once, machines included, and leaves nothing behind.";
+Ctrl-C ends a run at once, machines included, and leaves nothing behind.
+A run with machines raises a low vm.max_map_count of the host, until its next boot.";
 
 /// Exit status if the tests could not run.
 pub const EXIT_NOT_RUN: u8 = 2;
@@ -431,6 +432,7 @@ impl TestRun {
         let mut backends: Vec<Box<dyn Backend>> = Vec::new();
         // User-mode Linux is quicker and comes first: a scenario gets the first backend that offers what it needs.
         if options.backend != Some(BackendKind::Qemu) {
+            uml::mapping_limit::raise_mapping_limit();
             let (initrd, cmdline) = (test_image.image.initrd(), test_image.image.command_line()?);
             backends.push(Box::new(Uml { kernel: uml::kernel::get_or_build()?, initrd, cmdline }));
         }

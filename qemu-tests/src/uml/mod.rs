@@ -23,6 +23,7 @@ use crate::wait::{PollOutcome, wait_until};
 
 mod boot_loader;
 pub mod kernel;
+pub mod mapping_limit;
 pub mod mconsole;
 pub mod processor;
 pub mod write_cache;
