@@ -19,7 +19,7 @@ pub const SCENARIOS: &[Scenario] = &[
         run: check_init_at_prompt,
     },
     Scenario {
-        name: "A machine without a role joins at the prompt, with a token from the founder's prompt",
+        name: "A machine without a role joins at the prompt, with a token that the founder showed on request",
         requirements: Requirements { keyboard: true, machine_count: 2, ..ONE_MACHINE },
         schedule: Schedule::Sampled(4),
         run: check_join_at_prompt,
