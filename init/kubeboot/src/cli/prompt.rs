@@ -88,8 +88,8 @@ fn run_on_console(console: &mut Console, run: impl FnOnce(PrintNote) -> Result<B
 enum PromptCommand {
     Empty,
     Unknown,
-    /// Shows the join tokens of the cluster that `init` will bootstrap. The prompt ends with `init`, so a node's console
-    /// gives nobody a token later.
+    /// Shows the join tokens of the cluster that `init` will bootstrap. The prompt ends with `init`, so a node's
+    /// console gives nobody a token later.
     GenerateTokens,
     Init(TypedArguments),
     /// Without an address, the machine searches the local network for a control plane.
