@@ -171,6 +171,8 @@ fn create_go_command() -> Command {
     let mut go = Command::new("go");
     go.env("GOTOOLCHAIN", "local").env("GOFLAGS", "").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
     go.env("GOWORK", "off").env("GOEXPERIMENT", "");
+    // The compiler collects its garbage less often, unless it has this much memory already. The result is the same.
+    go.env("GOGC", "400").env("GOMEMLIMIT", "3GiB");
     go
 }
 
