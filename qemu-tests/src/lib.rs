@@ -13,6 +13,7 @@
 )]
 
 pub mod apt;
+pub mod background;
 pub mod benchmark;
 pub mod checks;
 pub mod cleanup;

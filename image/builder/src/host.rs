@@ -1,6 +1,7 @@
 //! Installs Debian packages that the build machine lacks, and checks that the process is root.
 
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 use nix::unistd::geteuid;
@@ -13,6 +14,9 @@ use crate::command;
 /// The build machine has no dpkg, or packages are missing and cannot be installed. The error then contains the
 /// command that installs them.
 pub fn ensure_packages(names: &[&str]) -> Result<()> {
+    // apt-get waits for another one's installation, but fails if the other one holds the lists or the downloads.
+    static INSTALLATION: Mutex<()> = Mutex::new(());
+    let _installation = INSTALLATION.lock().unwrap_or_else(PoisonError::into_inner);
     let listing = Command::new("dpkg-query")
         .args(["--show", "--showformat=${Package} ${db:Status-Status}\n"])
         .args(names)

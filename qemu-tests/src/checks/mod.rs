@@ -13,6 +13,7 @@ use image_builder::release::{ReleaseInputs, build_release};
 use image_builder::{command, find_repository_root, host};
 use tempfile::TempDir;
 
+use crate::background::Build;
 use crate::summary::{RunSummary, TestCounts};
 use crate::timeout;
 use crate::transcript::take_last_lines;
@@ -28,13 +29,15 @@ pub struct Check {
     /// Whether the check needs the release's programs. Their first build takes long, so `--fast` leaves the check
     /// out.
     pub needs_release_programs: bool,
+    /// Builds a program that only this check needs. A run builds it in the background, and runs the check last.
+    pub build_tool: Option<Build>,
     /// Whether the results count as unit tests.
     counts_unit_tests: bool,
     run: fn() -> Result<TestCounts>,
 }
 
 const fn new_check(name: &'static str, run: fn() -> Result<TestCounts>) -> Check {
-    Check { name, is_long: false, needs_release_programs: false, counts_unit_tests: false, run }
+    Check { name, is_long: false, needs_release_programs: false, build_tool: None, counts_unit_tests: false, run }
 }
 
 const fn new_unit_test_check(name: &'static str, run: fn() -> Result<TestCounts>) -> Check {
@@ -65,10 +68,7 @@ pub const CHECKS: &[Check] = &[
     new_check("The code is formatted", check_formatting),
     new_check("Clippy reports nothing", run_clippy),
     new_unit_test_check("Every crate's own tests pass", run_unit_tests),
-    new_check("Dependencies have allowed licences and sources, and only one crypto provider", check_dependencies),
-    new_check("Dependencies have no known vulnerabilities", check_advisories),
     new_check("systemd accepts the unit files", unit_files::verify_unit_files),
-    new_check("Fuzzing finds no fault in the parsers of untrusted input", run_fuzzers),
     new_unit_test_check("The Go code's own tests pass", run_go_unit_tests),
     new_unit_test_check("OpenSSH's agent signs for admins", run_ssh_agent_tests),
     new_unit_test_check("Other hosts reach pods only if a setting allows it", run_firewall_tests),
@@ -108,15 +108,29 @@ pub const CHECKS: &[Check] = &[
         needs_release_programs: true,
         ..new_check("", check_reproducible_build)
     },
+    Check {
+        name: "Dependencies have allowed licences and sources, and only one crypto provider",
+        build_tool: Some(|| install_cargo_deny().map(drop)),
+        ..new_check("", check_dependencies)
+    },
+    Check {
+        name: "Dependencies have no known vulnerabilities",
+        build_tool: Some(|| install_cargo_deny().map(drop)),
+        ..new_check("", check_advisories)
+    },
+    Check {
+        name: "Fuzzing finds no fault in the parsers of untrusted input",
+        build_tool: Some(build_fuzzers),
+        ..new_check("", run_fuzzers)
+    },
 ];
 
 const ONE_PASSED: TestCounts = TestCounts { passed: 1, failed: 0 };
 
-/// Runs the checks for which `selects` returns true, prints a line for each, and returns the counts.
-#[must_use]
-pub fn run_checks(selects: impl Fn(&Check) -> bool) -> RunSummary {
-    let (mut summary, run_start) = (RunSummary::default(), Instant::now());
-    for check in CHECKS.iter().filter(|check| selects(check)) {
+/// Runs the checks, prints a line for each, and adds their results to `summary`. Returns how long they took.
+pub fn run_checks(checks: &[&Check], summary: &mut RunSummary) -> Duration {
+    let run_start = Instant::now();
+    for check in checks {
         let start = Instant::now();
         let build = if check.needs_release_programs {
             timeout::run_with_timeout(BUILD_TIMEOUT, "", build_release_programs)
@@ -140,15 +154,18 @@ pub fn run_checks(selects: impl Fn(&Check) -> bool) -> RunSummary {
         println!("[{outcome}] {:>4} s  {}{text}", start.elapsed().as_secs(), check.name);
         *(if check.counts_unit_tests { &mut summary.unit_tests } else { &mut summary.checks }) += count;
     }
-    summary.durations.push(format!("checks {} s", run_start.elapsed().as_secs()));
-    summary
+    run_start.elapsed()
 }
 
 /// Builds the programs that some checks need, so that the build does not count towards their time.
 fn build_release_programs() -> Result<()> {
     let cache = Cache::open()?;
-    collect_components(&cache, &ComponentSource::default())?;
-    build_kubeboot(&cache).map(drop)
+    // Half of kubeboot's build is link-time optimisation, which uses one processor.
+    std::thread::scope(|scope| {
+        let kubeboot = scope.spawn(|| build_kubeboot(&cache));
+        collect_components(&cache, &ComponentSource::default())?;
+        kubeboot.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map(drop)
+    })
 }
 
 fn cargo_command(arguments: &[&str]) -> Command {
@@ -162,8 +179,10 @@ fn check_formatting() -> Result<TestCounts> {
 }
 
 fn run_clippy() -> Result<TestCounts> {
-    let arguments = ["clippy", "--quiet", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"];
-    command::run_command(&mut cargo_command(&arguments), "check the code with clippy").map(|()| ONE_PASSED)
+    // With the profile of this program, macros and C libraries are not built again.
+    let mut clippy = cargo_command(&["clippy", "--quiet", "--locked", "--profile", "tools", "--workspace"]);
+    clippy.args(["--all-targets", "--", "-D", "warnings"]);
+    command::run_command(&mut clippy, "check the code with clippy").map(|()| ONE_PASSED)
 }
 
 fn run_unit_tests() -> Result<TestCounts> {
@@ -349,6 +368,11 @@ fn count_results(text: &str) -> TestCounts {
     count
 }
 
+fn build_fuzzers() -> Result<()> {
+    let mut build = Command::new(find_repository_root().join("init/fuzz/run"));
+    command::run_command(build.arg("--build-only"), "build the fuzz targets")
+}
+
 /// Runs each fuzz target for five seconds. To run them for longer: `init/fuzz/run SECONDS`.
 fn run_fuzzers() -> Result<TestCounts> {
     command::run_command(Command::new(find_repository_root().join("init/fuzz/run")).arg("5"), "fuzz the parsers")
@@ -387,7 +411,7 @@ fn install_cargo_deny() -> Result<PathBuf> {
     if !deny.is_file() {
         // Optimising it takes minutes, and it runs for a second.
         let mut install = cargo_command(&["install", "--debug", "--quiet", "--locked", "cargo-deny", "--root"]);
-        command::run_command(install.arg(&root), "install cargo-deny")?;
+        command::run_command(install.arg(&root).env("CARGO_PROFILE_DEV_DEBUG", "false"), "install cargo-deny")?;
     }
     Ok(deny)
 }

@@ -41,7 +41,7 @@ const SOURCE_PATCHES: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Returns the kernel, which is a program of the host. Builds it if it is not in the cache (about six minutes).
+/// Returns the kernel, which is a program of the host. Builds it if it is not in the cache.
 ///
 /// # Errors
 /// The source can't be downloaded or built. The message names the step.
@@ -61,8 +61,8 @@ fn compute_cache_key() -> CacheKey {
 }
 
 fn build_kernel(folder: &Path) -> Result<()> {
-    host::ensure_packages(&["bc", "bison", "flex", "gcc", "libc6-dev", "make", "xz-utils"])?;
-    eprintln!("Building user-mode Linux (about six minutes, once)");
+    host::ensure_packages(&["bc", "bison", "debian-archive-keyring", "flex", "gcc", "libc6-dev", "make", "xz-utils"])?;
+    eprintln!("Building user-mode Linux (once)");
     let work = folder.join("work");
     fs::create_dir_all(&work).with_context(|| format!("can't create {}", work.display()))?;
     let package = apt::download_package(SOURCE_PACKAGE, &work)?;

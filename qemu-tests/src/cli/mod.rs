@@ -2,29 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
 use image_builder::cache::Cache;
 use image_builder::command::capture_output;
-use image_builder::components::build_conformance_tests;
-use image_builder::{find_repository_root, host};
+use image_builder::find_repository_root;
+use test_run::{TestRun, check_prerequisites, run_checks_and_scenarios};
 
-use crate::cleanup::CleanupProcess;
-use crate::lab::{Lab, Labs};
-use crate::machine::Backend;
-use crate::qemu::QemuBackend;
 use crate::random::{SeededRandom, generate_seed};
-use crate::runner::{self, HostCapacity, ScenarioJob};
+use crate::runner::ScenarioJob;
 use crate::scenario::{Scenario, Schedule};
 use crate::scenarios::{self, POWER_CUT_SCENARIO};
-use crate::summary::{RunSummary, TestCounts};
-use crate::test_image::{TestRelease, build_test_image};
-use crate::uml::{self, Uml};
-use crate::{benchmark, checks, conformance, timeout};
+use crate::summary::TestCounts;
+use crate::test_image::TestRelease;
+use crate::{benchmark, checks, conformance};
+
+mod test_run;
 
 /// Tests kubeboot: the code, and the image on virtual machines
 ///
@@ -112,24 +108,13 @@ enum Benchmark {
     Ready,
 }
 
-/// How many bytes must be free in /dev/shm to keep disks there: enough for the disks of two machines and for the
-/// bootstrapped one that scenarios copy.
-const MIN_SHM_FOR_DISKS: u64 = 8 << 30;
-
-/// Bytes that must be free in the cache: for a later run, and for the first one.
-const MIN_FREE_CACHE: (u64, u64) = (4 << 30, 20 << 30);
-
 /// How many minutes of sampled scenarios a run includes, measured on one of two busy processors. On two cores, a
 /// run with a warm cache should take 45 minutes; its last lines say how long it took.
 const SAMPLED_SCENARIO_MINUTES: u32 = 14;
 
-/// If a run has taken longer than this before its machines start, as a first build does, it skips the sampled
-/// scenarios: CI stops it after 90 minutes.
-const LATE_START_THRESHOLD: Duration = Duration::from_secs(40 * 60);
-
-/// The highest median of founders' time until Ready, as a multiple of the time until kubeboot's first unit in the same
-/// boot. A slow host lengthens both. Single boots were measured at 3 to 8.
-const MAX_BOOT_TIME_RATIO: f64 = 20.0;
+/// If the checks before the machines take longer than this, as they do with empty caches, a run skips the sampled
+/// scenarios. It should end within 70 minutes, and CI stops it after 90.
+const LATE_START_THRESHOLD: Duration = Duration::from_secs(20 * 60);
 
 /// How many power cuts a run makes: normally, and with `--long`.
 const POWER_CUT_COUNTS: (usize, usize) = (3, 20);
@@ -166,18 +151,14 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
     if let Some(count) = options.mutations {
         return run_mutation_tests(count, options.seed.map_or_else(generate_seed, Ok)?);
     }
-    let (start, seed) = (Instant::now(), options.chosen_seed()?);
+    let seed = options.chosen_seed()?;
     let jobs = if options.fast { Vec::new() } else { options.create_jobs(seed) };
     if !jobs.is_empty() {
         // Checked before the other checks, which take minutes.
         check_prerequisites()?;
         println!("seed {seed}");
     }
-    let mut summary = checks::run_checks(|check| options.selects_check(check));
-    options.report_left_out(seed, &mut summary.not_run);
-    if !jobs.is_empty() {
-        run_scenarios(options, jobs, start, &mut summary)?;
-    }
+    let summary = run_checks_and_scenarios(options, seed, jobs)?;
     if summary.total() == TestCounts::default() && summary.not_checked.is_empty() {
         bail!("no selected scenario can run on this kind of machine. Fix: leave --backend out");
     }
@@ -233,6 +214,22 @@ impl CliOptions {
             not_run.push(format!("{} scenarios that the seed did not select", all.len() - selected.len() - long_only));
             not_run.push(format!("{long_only} scenarios and {checks} checks that need --long"));
         }
+    }
+
+    /// Returns the jobs that remain for a run whose checks took `elapsed`, and adds the others to `not_run`.
+    fn skip_sampled_if_late(
+        &self,
+        jobs: Vec<ScenarioJob>,
+        elapsed: Duration,
+        not_run: &mut Vec<String>,
+    ) -> Vec<ScenarioJob> {
+        let is_late = self.only.is_empty() && !self.long && elapsed > LATE_START_THRESHOLD;
+        let (jobs, skipped): (Vec<_>, Vec<_>) =
+            jobs.into_iter().partition(|job| !is_late || job.scenario.schedule == Schedule::Always);
+        if !skipped.is_empty() {
+            not_run.push(format!("{} sampled scenarios, because the build took long", skipped.len()));
+        }
+        jobs
     }
 
     /// Returns an error if a name given with `--only` is not part of any name.
@@ -333,131 +330,6 @@ fn contains_ignoring_case(name: &str, part: &str) -> bool {
     name.to_lowercase().contains(&part.to_lowercase())
 }
 
-/// Returns an error unless this process is allowed to run machines and the cache has enough free space.
-fn check_prerequisites() -> Result<()> {
-    host::require_root("create the machines' networks")?;
-    let cache = Cache::open()?;
-    let stats = nix::sys::statvfs::statvfs(cache.root()).context("can't read how much space the cache has")?;
-    let free = stats.blocks_available() * stats.fragment_size();
-    let needed = if cache.root().join("image").exists() { MIN_FREE_CACHE.0 } else { MIN_FREE_CACHE.1 };
-    ensure!(
-        free >= needed,
-        "only {} MiB are free for {}, but a run needs {}. Fix: free some space, or set XDG_CACHE_HOME to a directory \
-         on another disk",
-        free >> 20,
-        cache.root().display(),
-        needed >> 20
-    );
-    Ok(())
-}
-
-/// Runs the scenarios of a run that started at `run_start`.
-fn run_scenarios(
-    options: &CliOptions,
-    jobs: Vec<ScenarioJob>,
-    run_start: Instant,
-    summary: &mut RunSummary,
-) -> Result<()> {
-    let start = Instant::now();
-    // The start may install packages.
-    let run = Arc::new(timeout::run_with_timeout(checks::CHECK_TIMEOUT, "apt-get", TestRun::start)?);
-    let releases: BTreeSet<_> = jobs.iter().flat_map(|job| job.scenario.requirements.releases()).collect();
-    let (build_run, build_options) = (Arc::clone(&run), options.clone());
-    let cache = run.cache.root().display().to_string();
-    let labs = timeout::run_with_timeout(checks::BUILD_TIMEOUT, &cache, move || {
-        // A scenario runs a sample of the conformance tests. Building them while machines run would slow these down.
-        // The first build takes three minutes of one processor, because the release needs most of the same packages
-        // anyway.
-        build_conformance_tests(&build_run.cache)?;
-        releases
-            .into_iter()
-            .map(|release| build_run.prepare_lab(&build_options, release).map(|lab| (release, lab)))
-            .collect::<Result<Labs>>()
-    });
-    let labs = Arc::new(labs.context("can't build the images and kernels for machines")?);
-    let (jobs, unsupported): (Vec<_>, Vec<_>) =
-        jobs.into_iter().partition(|job| runner::select_backend(&labs, job.scenario).is_ok());
-    for job in &unsupported {
-        println!("[skip]         {}: not possible on this kind of machine", job.scenario.name);
-    }
-    if !unsupported.is_empty() {
-        summary.not_run.push(format!("{} scenarios that this kind of machine can't run", unsupported.len()));
-    }
-    let is_late = options.only.is_empty() && !options.long && run_start.elapsed() > LATE_START_THRESHOLD;
-    let (jobs, skipped): (Vec<_>, Vec<_>) =
-        jobs.into_iter().partition(|job| !is_late || job.scenario.schedule == Schedule::Always);
-    if !skipped.is_empty() {
-        summary.not_run.push(format!("{} sampled scenarios, because the build took long", skipped.len()));
-    }
-    summary.durations.push(format!("building {} s", start.elapsed().as_secs()));
-    let (capacity, start) = (HostCapacity::available(), Instant::now());
-    println!("{} scenarios, {} processors, {} MiB for machines", jobs.len(), capacity.processors, capacity.memory_mib);
-    summary.scenarios += runner::run_jobs(&labs, jobs, capacity);
-    summary.durations.push(format!("machines {} s", start.elapsed().as_secs()));
-    let mut ratios: Vec<f64> = labs.values().flat_map(Lab::boot_time_ratios).collect();
-    ratios.sort_by(f64::total_cmp);
-    if let Some(median) = ratios.get(ratios.len() / 2) {
-        let boots = format!("founders Ready after {median:.1} times the time until kubeboot's first unit");
-        // The median of a few boots may be that of a scenario that holds its founder up on purpose.
-        if options.only.is_empty() && *median > MAX_BOOT_TIME_RATIO {
-            println!("[FAIL]         Boots are slow: {boots}, expected at most {MAX_BOOT_TIME_RATIO}");
-            summary.scenarios.failed += 1;
-        }
-        summary.durations.push(boots);
-    }
-    Ok(())
-}
-
-/// A run with machines: its directory, and the process that removes it at the end.
-struct TestRun {
-    cache: Cache,
-    folder: PathBuf,
-    _cleanup: CleanupProcess,
-}
-
-impl TestRun {
-    fn start() -> Result<Self> {
-        check_prerequisites()?;
-        host::ensure_packages(&["curl", "fdisk", "iproute2", "systemd", "util-linux"])?;
-        let cache = Cache::open()?;
-        let folder = choose_disk_folder(cache.root()).join(std::process::id().to_string());
-        let cleanup = CleanupProcess::start(&folder)?;
-        Ok(Self { cache, folder, _cleanup: cleanup })
-    }
-
-    /// Prepares everything that machines with this release need.
-    fn prepare_lab(&self, options: &CliOptions, release: TestRelease) -> Result<Lab> {
-        let existing_image = options.image.clone().filter(|_| release == TestRelease::Default);
-        let test_image = build_test_image(&self.cache, release, existing_image)?;
-        let mut backends: Vec<Box<dyn Backend>> = Vec::new();
-        // User-mode Linux is quicker and comes first: a scenario gets the first backend that offers what it needs.
-        if options.backend != Some(BackendKind::Qemu) {
-            uml::mapping_limit::raise_mapping_limit();
-            let (initrd, cmdline) = (test_image.image.initrd(), test_image.image.command_line()?);
-            backends.push(Box::new(Uml { kernel: uml::kernel::get_or_build()?, initrd, cmdline }));
-        }
-        if options.backend != Some(BackendKind::Uml) {
-            backends.push(Box::new(QemuBackend::new(&self.cache, test_image.tools.clone(), test_image.image.clone())?));
-        }
-        Lab::new(&test_image, backends, self.folder.join(release.name()))
-    }
-}
-
-/// Chooses the directory for the machines' disks: in memory if there is enough. On a busy host's disk, each flush
-/// of a guest would take tenths of a second, and etcd would wait for it. Memory is safe, because tests cut the
-/// guest's power, not the host's. First removes the directories of killed runs, which still use memory.
-fn choose_disk_folder(cache: &Path) -> PathBuf {
-    let memory = Path::new("/dev/shm/kubeboot-scenarios");
-    for run in std::fs::read_dir(memory).into_iter().flatten().flatten() {
-        if !Path::new("/proc").join(run.file_name()).exists() {
-            let _ = std::fs::remove_dir_all(run.path());
-        }
-    }
-    let free =
-        nix::sys::statvfs::statvfs("/dev/shm").map_or(0, |stats| stats.blocks_available() * stats.fragment_size());
-    if free >= MIN_SHM_FOR_DISKS { memory.to_owned() } else { cache.join("scenarios") }
-}
-
 /// Parses the arguments of this process.
 #[must_use]
 pub fn parse_options() -> CliOptions {
@@ -525,6 +397,25 @@ mod tests {
             missing.retain(|name| !names.contains(name));
         }
         assert!(missing.is_empty(), "none of a hundred seeds selects {missing:?}");
+    }
+
+    #[test]
+    fn late_run_skips_only_scenarios_that_the_seed_selected() {
+        let count_skipped = |arguments: &[&str], elapsed: Duration| {
+            let (options, mut not_run) = (parse(arguments), Vec::new());
+            let all = options.create_jobs(7);
+            let kept = options.skip_sampled_if_late(all.clone(), elapsed, &mut not_run);
+            let count_core =
+                |jobs: &[ScenarioJob]| jobs.iter().filter(|job| job.scenario.schedule == Schedule::Always).count();
+            assert_eq!(count_core(&kept), count_core(&all));
+            assert_eq!(not_run.is_empty(), kept.len() == all.len(), "{not_run:?}");
+            all.len() - kept.len()
+        };
+        let late = LATE_START_THRESHOLD * 2;
+        assert_ne!(count_skipped(&[], late), 0);
+        assert_eq!(count_skipped(&[], LATE_START_THRESHOLD), 0);
+        assert_eq!(count_skipped(&["--long"], late), 0);
+        assert_eq!(count_skipped(&["--only", "preflight"], late), 0);
     }
 
     #[test]
