@@ -369,14 +369,18 @@ fn count_results(text: &str) -> TestCounts {
 }
 
 fn build_fuzzers() -> Result<()> {
-    let mut build = Command::new(find_repository_root().join("init/fuzz/run"));
-    command::run_command(build.arg("--build-only"), "build the fuzz targets")
+    run_fuzz_script("--build-only", "build the fuzz targets")
 }
 
 /// Runs each fuzz target for five seconds. To run them for longer: `init/fuzz/run SECONDS`.
 fn run_fuzzers() -> Result<TestCounts> {
-    command::run_command(Command::new(find_repository_root().join("init/fuzz/run")).arg("5"), "fuzz the parsers")
-        .map(|()| ONE_PASSED)
+    run_fuzz_script("5", "fuzz the parsers").map(|()| ONE_PASSED)
+}
+
+fn run_fuzz_script(argument: &str, purpose: &str) -> Result<()> {
+    // libFuzzer is written in C++.
+    host::ensure_packages(&["g++"])?;
+    command::run_command(Command::new(find_repository_root().join("init/fuzz/run")).arg(argument), purpose)
 }
 
 fn check_dependencies() -> Result<TestCounts> {
