@@ -51,7 +51,13 @@ fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
         let (before, _) = text.split_once("kubeboot.role=control-plane kubeboot.token=kb1c-")?;
         before.rsplit_once("kubeboot.role=worker kubeboot.token=").map(|(_, token)| token.trim().to_owned())
     })?;
+    // A worker's token is no seed. The mistake must not cost the tokens.
+    machine.type_line(&format!("init {token}"))?;
+    machine.console().wait_for("the prompt after the rejected seed", OUTPUT_TIMEOUT, |text| {
+        text.split_once("rejects the tokens above")?.1.find("kubeboot> ")
+    })?;
     machine.type_line("init")?;
+    machine.console().wait_for_text("The cluster accepts the two tokens", OUTPUT_TIMEOUT)?;
     let mut founder = env.await_ready(machine)?;
     worker.console().wait_for_text("kubeboot> ", OUTPUT_TIMEOUT)?;
     worker.type_line(&format!("join {}", TestNetwork::machine_address(0)))?;

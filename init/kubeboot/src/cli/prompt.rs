@@ -17,6 +17,10 @@ use crate::host::{files, random};
 /// The number of lines that the prompt reads before it gives up, because a serial line can produce endless noise.
 const MAX_LINES: usize = 1000;
 
+/// What `init` says after `token generate`: without a seed of its own, and with one.
+const GENERATED_SEED_NOTE: &str = "The cluster accepts the two tokens that `token generate` showed on this console.";
+const TYPED_SEED_NOTE: &str = "A cluster with the seed that you typed rejects the tokens above.";
+
 #[derive(Debug, clap::Args)]
 pub struct Args {}
 
@@ -50,8 +54,9 @@ pub fn run(_: &Args) -> Exit {
             }
             // The errors are already on the console, and the user can correct the command and try again.
             PromptCommand::Init(TypedArguments { token, settings, .. }) => {
-                if token.is_some() && generated_seed.take().is_some() {
-                    let note = "The cluster gets the seed that you typed, so the tokens above admit no machine.";
+                // The person who asked for the tokens may be another one.
+                if generated_seed.is_some() {
+                    let note = if token.is_some() { TYPED_SEED_NOTE } else { GENERATED_SEED_NOTE };
                     console.print(|colors| console_text::format_note(note, colors));
                 }
                 let token = token.or_else(|| generated_seed.as_ref().map(Seed::to_text));

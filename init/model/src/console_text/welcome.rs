@@ -164,7 +164,7 @@ pub fn render_next_worker(token: &JoinToken, address: IpAddr, colors: ColorMode)
 /// prompt. They are secret.
 pub fn render_requested_tokens(seed: &Seed, colors: ColorMode) -> Zeroizing<String> {
     let mut out = Zeroizing::new(String::with_capacity(1024));
-    let title = "Now type init. For 24 h after that, other machines join with:";
+    let title = "Type init before this machine restarts. For 24 h after that, others join with:";
     out.push_str(&format!("\n{}\n", colors.apply(TextStyle::Strong, title)));
     for (role, node_role) in [(Role::Worker, NodeRole::Worker), (Role::ControlPlane, NodeRole::ControlPlane)] {
         let config = tokens::render_start_config(role, &seed.join_token(node_role).to_text(), None);
