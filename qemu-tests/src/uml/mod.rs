@@ -124,7 +124,7 @@ impl Backend for Uml {
             report,
             mconsole_socket,
             api_endpoint,
-            _processor: processor,
+            processor: Some(processor),
             _sockets: sockets,
         }))
     }
@@ -177,8 +177,8 @@ struct UmlMachine {
     report: Transcript,
     mconsole_socket: PathBuf,
     api_endpoint: ApiEndpoint,
-    /// Released when the machine is dropped.
-    _processor: ReservedProcessor,
+    /// Released when the machine stops. Scenarios keep stopped machines, and the next one should get the processor.
+    processor: Option<ReservedProcessor>,
     /// Deleted when the machine is dropped.
     _sockets: TempDir,
 }
@@ -210,7 +210,9 @@ impl Machine for UmlMachine {
             Ok(Some(_)) => PollOutcome::Met(()),
             Ok(None) => PollOutcome::Pending("it still runs".into()),
             Err(error) => PollOutcome::Impossible(error.to_string()),
-        })
+        })?;
+        self.processor = None;
+        Ok(())
     }
 
     fn is_running(&mut self) -> Result<bool> {
@@ -224,6 +226,7 @@ impl Machine for UmlMachine {
             Err(error) => bail!("can't cut the power of {}: {error}", self.name),
         }
         self.process.wait().with_context(|| format!("can't wait for {}", self.name))?;
+        self.processor = None;
         Ok(())
     }
 
