@@ -160,7 +160,7 @@ pub fn run_checks(checks: &[&Check], summary: &mut RunSummary) -> Duration {
 /// Builds the programs that some checks need, so that the build does not count towards their time.
 fn build_release_programs() -> Result<()> {
     let cache = Cache::open()?;
-    // Half of kubeboot's build is link-time optimisation, which uses one processor.
+    // kubeboot's build ends with link-time optimisation, which uses one processor.
     std::thread::scope(|scope| {
         let kubeboot = scope.spawn(|| build_kubeboot(&cache));
         collect_components(&cache, &ComponentSource::default())?;
