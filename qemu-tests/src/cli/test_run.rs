@@ -30,7 +30,7 @@ const MIN_SHM_FOR_DISKS: u64 = 8 << 30;
 const MIN_FREE_CACHE: (u64, u64) = (4 << 30, 20 << 30);
 
 /// The highest median of founders' time until Ready, as a multiple of the time until kubeboot's first unit in the same
-/// boot. A slow host lengthens both. Single boots were measured at 3 to 8.
+/// boot. A slow host lengthens both. Single boots were measured at 3 to 8, and one in QEMU at 18.
 const MAX_BOOT_TIME_RATIO: f64 = 20.0;
 
 /// Returns an error unless this process is allowed to run machines and the cache has enough free space.
