@@ -50,7 +50,13 @@ pub fn renew_node_files(root: &SystemRoot, this_node: &ThisNode) -> Result<Renew
         false => Vec::new(),
     };
     let mut messages = describe_steps(&steps);
-    for path in write_static_pod_manifests(root, this_node)? {
+    // The agent also renews while it waits for the API server. A controller-manager that starts before that is ready
+    // exits after ten seconds, and slows it down.
+    let changed_manifests = match has_deferred_pod_manifests(root, this_node) {
+        true => write_static_pod_manifests(root, this_node)?,
+        false => write_boot_manifests(root, this_node)?,
+    };
+    for path in changed_manifests {
         messages.push(format!("{path} has changed; its pod restarts with the new certificates"));
     }
     let kubelet_client_renewed =
@@ -225,4 +231,27 @@ pub fn has_deferred_pod_manifests(root: &SystemRoot, this_node: &ThisNode) -> bo
 pub fn has_name_servers(root: &SystemRoot) -> bool {
     let text = files::read_optional(&root.path("/run/systemd/resolve/resolv.conf")).ok().flatten().unwrap_or_default();
     String::from_utf8_lossy(&text).lines().any(|line| line.trim_start().starts_with("nameserver"))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::host::enrolment::tests::real;
+    use crate::host::node::renewal::*;
+
+    #[test]
+    fn renewal_restarts_deferred_pods_but_never_starts_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = SystemRoot::at(folder.path());
+        real::create_founder(&root);
+        let this_node = ThisNode::load(&root).unwrap();
+        let renew_scheduler = || {
+            files::remove_file(&root.path("/etc/kubernetes/scheduler.conf")).unwrap();
+            renew_node_files(&root, &this_node).unwrap().messages.join("\n")
+        };
+        let messages = renew_scheduler();
+        assert!(!has_deferred_pod_manifests(&root, &this_node), "{messages}");
+        write_static_pod_manifests(&root, &this_node).unwrap();
+        let messages = renew_scheduler();
+        assert!(messages.contains("kube-scheduler.yaml has changed"), "{messages}");
+    }
 }
