@@ -39,6 +39,16 @@ const SOURCE_PATCHES: &[(&str, &str, &str)] = &[
          \tint n = pwrite(fd, (void *) buf, len, offset);\n",
         include_str!("write_cache.c"),
     ),
+    // After one failed read or write, the network driver turns its card off for good, without a message. With this
+    // change, it loses only that packet and says so.
+    (
+        "arch/um/drivers/vector_kern.c",
+        "\t\tdeactivate_fd(vp->fds->rx_fd, vp->rx_irq);\n\
+         \t\tif ((vp->fds->rx_fd != vp->fds->tx_fd) && (vp->tx_irq != 0))\n\
+         \t\t\tdeactivate_fd(vp->fds->tx_fd, vp->tx_irq);\n\t\treturn NETDEV_TX_BUSY;\n",
+        "\t\tnet_err_ratelimited(\"%s: the host refused a read or write\\n\", dev->name);\n\
+         \t\tvp->in_error = false;\n",
+    ),
 ];
 
 /// Returns the kernel, which is a program of the host. Builds it if it is not in the cache.

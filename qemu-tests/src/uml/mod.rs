@@ -177,7 +177,7 @@ struct UmlMachine {
     report: Transcript,
     mconsole_socket: PathBuf,
     api_endpoint: ApiEndpoint,
-    /// Released when the machine stops. Scenarios keep stopped machines, and the next one should get the processor.
+    /// `None` once the machine has stopped. Scenarios keep stopped machines, and the next one should get the processor.
     processor: Option<ReservedProcessor>,
     /// Deleted when the machine is dropped.
     _sockets: TempDir,
@@ -211,15 +211,22 @@ impl Machine for UmlMachine {
             Ok(None) => PollOutcome::Pending("it still runs".into()),
             Err(error) => PollOutcome::Impossible(error.to_string()),
         })?;
-        self.processor = None;
-        Ok(())
+        self.cut_power()
     }
 
     fn is_running(&mut self) -> Result<bool> {
-        Ok(self.process.try_wait().with_context(|| format!("can't read the status of {}", self.name))?.is_none())
+        let status = self.process.try_wait().with_context(|| format!("can't read the status of {}", self.name))?;
+        if status.is_some() {
+            self.cut_power()?;
+        }
+        Ok(status.is_none())
     }
 
     fn cut_power(&mut self) -> Result<()> {
+        // The host may have given the id of a stopped machine to another process.
+        if self.processor.is_none() {
+            return Ok(());
+        }
         let group = Pid::from_raw(i32::try_from(self.process.id()).context("a process id beyond 31 bits")?);
         match killpg(group, Signal::SIGKILL) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
@@ -237,6 +244,9 @@ impl Machine for UmlMachine {
 
 impl Drop for UmlMachine {
     fn drop(&mut self) {
+        if let (Some(_), Ok(Some(status))) = (&self.processor, self.process.try_wait()) {
+            println!("       {} had stopped by itself, with {status}", self.name);
+        }
         // An error is ignored: a caller that can handle it has called `cut_power` itself.
         let _ = self.cut_power();
     }
