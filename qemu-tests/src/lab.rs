@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 use image_builder::admin_key::AdminKeyPair;
@@ -13,7 +13,7 @@ use crate::machine::Backend;
 use crate::test_image::{TestImage, TestRelease};
 
 /// A lab for each release that a run tests.
-pub type Labs = BTreeMap<TestRelease, Lab>;
+pub type Labs = BTreeMap<TestRelease, Arc<Lab>>;
 
 /// What a run prepares once for each release.
 pub struct Lab {

@@ -23,6 +23,7 @@ pub mod conformance;
 pub mod disk;
 pub mod kubectl;
 pub mod lab;
+pub mod log_excerpt;
 pub mod machine;
 pub mod oci;
 pub mod qemu;

@@ -15,10 +15,10 @@ use image_builder::command;
 use crate::disk::MountedVar;
 use crate::lab::{Lab, Labs};
 use crate::machine::{Backend, report_channel};
-use crate::scenario::{Scenario, TestEnvironment};
+use crate::scenario::{Scenario, Schedule, TestEnvironment};
 use crate::summary::TestCounts;
 use crate::test_image::TestRelease;
-use crate::timeout;
+use crate::{log_excerpt, timeout};
 
 /// How many failures are kept. The oldest are deleted first.
 const MAX_KEPT_FAILURES: usize = 20;
@@ -32,6 +32,17 @@ pub struct ScenarioJob {
     pub scenario: &'static Scenario,
     /// Seed of the scenario's random choices.
     pub seed: u64,
+}
+
+impl ScenarioJob {
+    /// Whether the job may start at `now`. A sampled scenario may only if it usually ends by the deadline.
+    #[must_use]
+    pub fn is_in_time(&self, now: Instant, deadline: Option<Instant>) -> bool {
+        match (self.scenario.schedule, deadline) {
+            (Schedule::Sampled(minutes), Some(deadline)) => now + Duration::from_secs(60) * minutes <= deadline,
+            _ => true,
+        }
+    }
 }
 
 /// Processors and memory that the host can spare for machines.
@@ -104,16 +115,22 @@ struct JobQueue {
     counts: TestCounts,
 }
 
-/// Runs the jobs, prints a line for each, and counts how many passed and failed.
+/// Runs the jobs that are [in time](ScenarioJob::is_in_time) when their turn comes, prints a line for each, and counts
+/// how many passed and failed.
 #[must_use]
-pub fn run_jobs(labs: &Arc<Labs>, jobs: Vec<ScenarioJob>, capacity: HostCapacity) -> TestCounts {
+pub fn run_jobs(
+    labs: &Arc<Labs>,
+    jobs: Vec<ScenarioJob>,
+    capacity: HostCapacity,
+    deadline: Option<Instant>,
+) -> TestCounts {
     let workers = capacity.processors.min(jobs.len());
     let queue = Mutex::new(JobQueue { pending: jobs.into(), free: capacity, counts: TestCounts::default() });
     let freed = Condvar::new();
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while let Some((job, share)) = take_next_job(labs, &queue, &freed, capacity) {
+                while let Some((job, share)) = take_next_job(labs, &queue, &freed, capacity, deadline) {
                     let passed = run_job(labs, job);
                     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
                     queue.free.processors += share.processors;
@@ -134,9 +151,11 @@ fn take_next_job(
     queue: &Mutex<JobQueue>,
     freed: &Condvar,
     capacity: HostCapacity,
+    deadline: Option<Instant>,
 ) -> Option<(ScenarioJob, HostCapacity)> {
     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
+        queue.pending.retain(|job| job.is_in_time(Instant::now(), deadline));
         if queue.pending.is_empty() {
             return None;
         }
@@ -192,14 +211,16 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
             let (logs, duration) = (folder.clone(), start.elapsed());
             let kept = timeout::run_with_timeout(SAVE_LOGS_TIMEOUT, &folder.to_string_lossy(), move || {
                 save_logs(&logs, duration)
-            })
-            .map_or_else(|error| format!("no logs could be saved: {error:#}"), |kept| kept.display().to_string());
+            });
+            let excerpt = kept.as_deref().map(log_excerpt::render_excerpt).unwrap_or_default();
+            let kept = kept
+                .map_or_else(|error| format!("no logs could be saved: {error:#}"), |kept| kept.display().to_string());
             let backend_option =
                 if lab.backends.len() == 1 { format!("--backend {} ", backend.name()) } else { String::new() };
             println!(
                 "[FAIL] {seconds:>4} s  {name}\n       {}\n       Logs: {kept}\n       To repeat it: \
                  ./qemu-tests/run {backend_option}--only '{name}' --seed {}",
-                format!("{error:#}").replace('\n', "\n       "),
+                format!("{error:#}{excerpt}").replace('\n', "\n       "),
                 job.seed
             );
             false
@@ -290,6 +311,19 @@ mod tests {
     #[test]
     fn scenario_name_becomes_a_file_name() {
         assert_eq!(slugify("A founder, started by UEFI, is Ready"), "a-founder-started-by-uefi-is-ready");
+    }
+
+    #[test]
+    fn only_a_sampled_scenario_can_be_too_late() {
+        let (now, minute) = (Instant::now(), Duration::from_secs(60));
+        let find_job = |schedule| {
+            let scenario = crate::scenarios::list_all().into_iter().find(|scenario| scenario.schedule == schedule);
+            ScenarioJob { scenario: scenario.unwrap(), seed: 0 }
+        };
+        let sampled = find_job(Schedule::Sampled(2));
+        assert!(sampled.is_in_time(now, Some(now + 2 * minute)) && sampled.is_in_time(now, None));
+        assert!(!sampled.is_in_time(now, Some(now + minute)));
+        assert!(find_job(Schedule::Always).is_in_time(now + minute, Some(now)));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
@@ -112,9 +112,9 @@ enum Benchmark {
 /// run with a warm cache should take 45 minutes; its last lines say how long it took.
 const SAMPLED_SCENARIO_MINUTES: u32 = 14;
 
-/// If the checks before the machines take longer than this, as they do with empty caches, a run skips the sampled
-/// scenarios. It should end within 70 minutes, and CI stops it after 90.
-const LATE_START_THRESHOLD: Duration = Duration::from_secs(20 * 60);
+/// A run skips a sampled scenario that would end later than this after the run's start, as on a slow host or with
+/// empty caches. A run should end within 70 minutes even if its last scenario takes twice its usual time.
+const SAMPLE_DEADLINE: Duration = Duration::from_secs(55 * 60);
 
 /// How many power cuts a run makes: normally, and with `--long`.
 const POWER_CUT_COUNTS: (usize, usize) = (3, 20);
@@ -216,20 +216,10 @@ impl CliOptions {
         }
     }
 
-    /// Returns the jobs that remain for a run whose checks took `elapsed`, and adds the others to `not_run`.
-    fn skip_sampled_if_late(
-        &self,
-        jobs: Vec<ScenarioJob>,
-        elapsed: Duration,
-        not_run: &mut Vec<String>,
-    ) -> Vec<ScenarioJob> {
-        let is_late = self.only.is_empty() && !self.long && elapsed > LATE_START_THRESHOLD;
-        let (jobs, skipped): (Vec<_>, Vec<_>) =
-            jobs.into_iter().partition(|job| !is_late || job.scenario.schedule == Schedule::Always);
-        if !skipped.is_empty() {
-            not_run.push(format!("{} sampled scenarios, because the build took long", skipped.len()));
-        }
-        jobs
+    /// Returns when the sampled scenarios of a run that started at `start` should have ended. A run with `--only` or
+    /// `--long` skips nothing.
+    fn sample_deadline(&self, start: Instant) -> Option<Instant> {
+        (self.only.is_empty() && !self.long).then(|| start + SAMPLE_DEADLINE)
     }
 
     /// Returns an error if a name given with `--only` is not part of any name.
@@ -400,22 +390,11 @@ mod tests {
     }
 
     #[test]
-    fn late_run_skips_only_scenarios_that_the_seed_selected() {
-        let count_skipped = |arguments: &[&str], elapsed: Duration| {
-            let (options, mut not_run) = (parse(arguments), Vec::new());
-            let all = options.create_jobs(7);
-            let kept = options.skip_sampled_if_late(all.clone(), elapsed, &mut not_run);
-            let count_core =
-                |jobs: &[ScenarioJob]| jobs.iter().filter(|job| job.scenario.schedule == Schedule::Always).count();
-            assert_eq!(count_core(&kept), count_core(&all));
-            assert_eq!(not_run.is_empty(), kept.len() == all.len(), "{not_run:?}");
-            all.len() - kept.len()
-        };
-        let late = LATE_START_THRESHOLD * 2;
-        assert_ne!(count_skipped(&[], late), 0);
-        assert_eq!(count_skipped(&[], LATE_START_THRESHOLD), 0);
-        assert_eq!(count_skipped(&["--long"], late), 0);
-        assert_eq!(count_skipped(&["--only", "preflight"], late), 0);
+    fn named_and_long_runs_have_no_deadline() {
+        let start = Instant::now();
+        assert_eq!(parse(&[]).sample_deadline(start), Some(start + SAMPLE_DEADLINE));
+        assert_eq!(parse(&["--long"]).sample_deadline(start), None);
+        assert_eq!(parse(&["--only", "preflight"]).sample_deadline(start), None);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::Cache;
@@ -17,6 +17,7 @@ use crate::lab::{Lab, Labs};
 use crate::machine::Backend;
 use crate::qemu::QemuBackend;
 use crate::runner::{self, HostCapacity, ScenarioJob};
+use crate::scenario::Schedule;
 use crate::summary::RunSummary;
 use crate::test_image::{TestRelease, build_test_image};
 use crate::uml::{self, Uml};
@@ -54,6 +55,7 @@ pub(super) fn check_prerequisites() -> Result<()> {
 /// Runs the checks that need no tool of their own, the scenarios, and the other checks. The tools, and before them
 /// user-mode Linux, are built in the background.
 pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Vec<ScenarioJob>) -> Result<RunSummary> {
+    let deadline = options.sample_deadline(Instant::now());
     let (first_checks, last_checks): (Vec<_>, Vec<_>) = checks::CHECKS
         .iter()
         .filter(|check| options.selects_check(check))
@@ -68,8 +70,7 @@ pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Ve
     let mut builds = BackgroundBuilds::start(builds);
     let first_duration = checks::run_checks(&first_checks, &mut summary);
     if !jobs.is_empty() {
-        let jobs = options.skip_sampled_if_late(jobs, first_duration, &mut summary.not_run);
-        run_scenarios(options, jobs, &mut builds, &mut summary)?;
+        run_scenarios(options, jobs, deadline, &mut builds, &mut summary)?;
     }
     builds.wait();
     let duration = first_duration + checks::run_checks(&last_checks, &mut summary);
@@ -77,50 +78,77 @@ pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Ve
     Ok(summary)
 }
 
-/// Builds the images that the scenarios need, and runs the scenarios.
+/// Runs the scenarios of every run, and then the others. Sampled ones run only as far as they fit before the deadline.
 fn run_scenarios(
     options: &CliOptions,
     jobs: Vec<ScenarioJob>,
+    deadline: Option<Instant>,
     builds: &mut BackgroundBuilds,
     summary: &mut RunSummary,
 ) -> Result<()> {
-    let start = Instant::now();
+    let (start, selected) = (Instant::now(), jobs.len());
     // The start may install packages.
     let run = Arc::new(timeout::run_with_timeout(checks::CHECK_TIMEOUT, "apt-get", TestRun::start)?);
-    let releases: BTreeSet<_> = jobs.iter().flat_map(|job| job.scenario.requirements.releases()).collect();
-    let (build_run, build_options) = (Arc::clone(&run), options.clone());
-    let cache = run.cache.root().display().to_string();
-    let labs = timeout::run_with_timeout(checks::BUILD_TIMEOUT, &cache, move || {
+    let (core, others): (Vec<_>, Vec<_>) =
+        jobs.into_iter().partition(|job| deadline.is_none() || job.scenario.schedule == Schedule::Always);
+    let (mut labs, mut machine_duration, mut unsupported) = (Arc::new(Labs::new()), Duration::ZERO, 0);
+    for mut jobs in [core, others] {
+        // A skipped scenario needs no image.
+        jobs.retain(|job| job.is_in_time(Instant::now(), deadline));
+        if jobs.is_empty() {
+            continue;
+        }
+        labs = Arc::new(add_labs(&run, options, &jobs, Labs::clone(&labs))?);
+        for job in jobs.extract_if(.., |job| runner::select_backend(&labs, job.scenario).is_err()) {
+            println!("[skip]         {}: not possible on this kind of machine", job.scenario.name);
+            unsupported += 1;
+        }
+        let (capacity, machine_start) = (HostCapacity::available(), Instant::now());
+        let HostCapacity { processors, memory_mib } = capacity;
+        println!("{} scenarios, {processors} processors, {memory_mib} MiB for machines", jobs.len());
+        // A nice value counts only within a session (autogroup). QEMU shares ours, but each machine of user-mode Linux
+        // has its own, and would lose half of its processor to a build.
+        let is_building = builds.is_running();
+        let (in_qemu, rest) = jobs.into_iter().partition(|job| is_building && job.scenario.requirements.firmware);
+        summary.scenarios += runner::run_jobs(&labs, in_qemu, capacity, deadline);
+        builds.wait();
+        summary.scenarios += runner::run_jobs(&labs, rest, capacity, deadline);
+        machine_duration += machine_start.elapsed();
+    }
+    if unsupported > 0 {
+        summary.not_run.push(format!("{unsupported} scenarios that this kind of machine can't run"));
+    }
+    let too_late = selected - unsupported - summary.scenarios.passed - summary.scenarios.failed;
+    if too_late > 0 {
+        summary.not_run.push(format!("{too_late} sampled scenarios, because the run would take too long"));
+    }
+    summary.durations.push(format!("building {} s", start.elapsed().saturating_sub(machine_duration).as_secs()));
+    summary.durations.push(format!("machines {} s", machine_duration.as_secs()));
+    check_boot_times(options, &labs, summary);
+    Ok(())
+}
+
+/// Adds the labs that the jobs need and that `labs` lacks. This builds their images.
+fn add_labs(run: &Arc<TestRun>, options: &CliOptions, jobs: &[ScenarioJob], mut labs: Labs) -> Result<Labs> {
+    let mut releases: BTreeSet<_> = jobs.iter().flat_map(|job| job.scenario.requirements.releases()).collect();
+    releases.retain(|release| !labs.contains_key(release));
+    let (run, options, cache) = (Arc::clone(run), options.clone(), run.cache.root().display().to_string());
+    timeout::run_with_timeout(checks::BUILD_TIMEOUT, &cache, move || {
         // A scenario runs a sample of the conformance tests. Building them while machines run would slow these down.
         // The first build takes three minutes of one processor, because the release needs most of the same packages
         // anyway.
-        build_conformance_tests(&build_run.cache)?;
-        releases
-            .into_iter()
-            .map(|release| build_run.prepare_lab(&build_options, release).map(|lab| (release, lab)))
-            .collect::<Result<Labs>>()
-    });
-    let labs = Arc::new(labs.context("can't build the images and kernels for machines")?);
-    let (jobs, unsupported): (Vec<_>, Vec<_>) =
-        jobs.into_iter().partition(|job| runner::select_backend(&labs, job.scenario).is_ok());
-    for job in &unsupported {
-        println!("[skip]         {}: not possible on this kind of machine", job.scenario.name);
-    }
-    if !unsupported.is_empty() {
-        summary.not_run.push(format!("{} scenarios that this kind of machine can't run", unsupported.len()));
-    }
-    summary.durations.push(format!("building {} s", start.elapsed().as_secs()));
-    let (capacity, start) = (HostCapacity::available(), Instant::now());
-    println!("{} scenarios, {} processors, {} MiB for machines", jobs.len(), capacity.processors, capacity.memory_mib);
-    // A nice value counts only within a session (autogroup). QEMU shares ours, but each machine of user-mode Linux has
-    // its own, and would lose half of its processor to a build.
-    let is_building = builds.is_running();
-    let (in_qemu, others) = jobs.into_iter().partition(|job| is_building && job.scenario.requirements.firmware);
-    summary.scenarios += runner::run_jobs(&labs, in_qemu, capacity);
-    builds.wait();
-    summary.scenarios += runner::run_jobs(&labs, others, capacity);
-    summary.durations.push(format!("machines {} s", start.elapsed().as_secs()));
-    let mut ratios: Vec<f64> = labs.values().flat_map(Lab::boot_time_ratios).collect();
+        build_conformance_tests(&run.cache)?;
+        for release in releases {
+            labs.insert(release, Arc::new(run.prepare_lab(&options, release)?));
+        }
+        Ok(labs)
+    })
+    .context("can't build the images and kernels for machines")
+}
+
+/// Reports how long the founders took to become Ready, and fails a whole run in which they were slow.
+fn check_boot_times(options: &CliOptions, labs: &Labs, summary: &mut RunSummary) {
+    let mut ratios: Vec<f64> = labs.values().flat_map(|lab| lab.boot_time_ratios()).collect();
     ratios.sort_by(f64::total_cmp);
     if let Some(median) = ratios.get(ratios.len() / 2) {
         let boots = format!("founders Ready after {median:.1} times the time until kubeboot's first unit");
@@ -131,7 +159,6 @@ fn run_scenarios(
         }
         summary.durations.push(boots);
     }
-    Ok(())
 }
 
 /// A run with machines: its directory, and the process that removes it at the end.
