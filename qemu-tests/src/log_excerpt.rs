@@ -9,8 +9,8 @@ use crate::transcript::{strip_control_sequences, take_last_lines};
 /// Parts of kernel messages that can explain why a machine no longer answers.
 const KERNEL_FAULTS: [&str; 5] =
     ["Kernel panic", "BUG: ", "Out of memory", "page allocation failure", "the host refused a read or write"];
-/// How many boots are shown: the last ones. The largest scenarios run five machines at once.
-const MAX_BOOTS: usize = 6;
+/// How many boots are shown: the last ones. The scenario with five machines has eight.
+const MAX_BOOTS: usize = 10;
 /// How many kernel faults of a log, and how many last lines of a console, are shown.
 const MAX_LINES: usize = 5;
 
@@ -70,6 +70,6 @@ mod tests {
             write_log(logs.path(), &format!("boot-{boot}/console.log"), "");
         }
         let excerpt = render_excerpt(logs.path());
-        assert!(excerpt.starts_with("\nEnd of boot-6/") && excerpt.ends_with("boot-11/console.log:"), "{excerpt}");
+        assert!(excerpt.starts_with("\nEnd of boot-2/") && excerpt.ends_with("boot-11/console.log:"), "{excerpt}");
     }
 }

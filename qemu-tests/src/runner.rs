@@ -1,7 +1,6 @@
 //! Runs scenarios, as many in parallel as the host has processors and memory for, and saves the logs of those
 //! that fail.
 
-use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,12 +35,18 @@ pub struct ScenarioJob {
 
 impl ScenarioJob {
     /// Whether the job may start at `now`. A sampled scenario may only if it usually ends by the deadline.
-    #[must_use]
-    pub fn is_in_time(&self, now: Instant, deadline: Option<Instant>) -> bool {
+    fn is_in_time(&self, now: Instant, deadline: Option<Instant>) -> bool {
         match (self.scenario.schedule, deadline) {
             (Schedule::Sampled(minutes), Some(deadline)) => now + Duration::from_secs(60) * minutes <= deadline,
             _ => true,
         }
+    }
+}
+
+/// Removes the sampled scenarios that would end after the deadline, and prints a line for each.
+pub fn skip_late_jobs(jobs: &mut Vec<ScenarioJob>, deadline: Option<Instant>) {
+    for job in jobs.extract_if(.., |job| !job.is_in_time(Instant::now(), deadline)) {
+        println!("[skip]         {}: the run would take too long", job.scenario.name);
     }
 }
 
@@ -110,13 +115,13 @@ fn select_matching_backend<'a>(
 }
 
 struct JobQueue {
-    pending: VecDeque<ScenarioJob>,
+    pending: Vec<ScenarioJob>,
     free: HostCapacity,
     counts: TestCounts,
 }
 
-/// Runs the jobs that are [in time](ScenarioJob::is_in_time) when their turn comes, prints a line for each, and counts
-/// how many passed and failed.
+/// Runs the jobs, prints a line for each, and counts how many passed and failed. Skips a sampled scenario whose turn
+/// comes too late for the deadline.
 #[must_use]
 pub fn run_jobs(
     labs: &Arc<Labs>,
@@ -125,7 +130,7 @@ pub fn run_jobs(
     deadline: Option<Instant>,
 ) -> TestCounts {
     let workers = capacity.processors.min(jobs.len());
-    let queue = Mutex::new(JobQueue { pending: jobs.into(), free: capacity, counts: TestCounts::default() });
+    let queue = Mutex::new(JobQueue { pending: jobs, free: capacity, counts: TestCounts::default() });
     let freed = Condvar::new();
     std::thread::scope(|scope| {
         for _ in 0..workers {
@@ -155,7 +160,7 @@ fn take_next_job(
 ) -> Option<(ScenarioJob, HostCapacity)> {
     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
-        queue.pending.retain(|job| job.is_in_time(Instant::now(), deadline));
+        skip_late_jobs(&mut queue.pending, deadline);
         if queue.pending.is_empty() {
             return None;
         }
@@ -166,7 +171,7 @@ fn take_next_job(
             Err(_) => HostCapacity { processors: 0, memory_mib: 0 },
         };
         if let Some(index) = queue.pending.iter().position(|job| free.can_fit(share(job))) {
-            let job = queue.pending.remove(index)?;
+            let job = queue.pending.remove(index);
             let share = share(&job);
             queue.free.processors -= share.processors;
             queue.free.memory_mib -= share.memory_mib;

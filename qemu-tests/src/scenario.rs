@@ -34,7 +34,8 @@ pub struct Scenario {
 pub enum Schedule {
     /// Every run: these scenarios cover what users would miss the most.
     Always,
-    /// Runs whose seed selects it. The number is roughly the minutes of work for one of two busy processors.
+    /// Runs whose seed selects it, unless they are late. The number is roughly the minutes of work for one of two busy
+    /// processors.
     Sampled(u32),
     /// Only runs with `--long`: it needs an image or an older Kubernetes that no other test needs, or it takes more
     /// time than a run has for sampled scenarios.

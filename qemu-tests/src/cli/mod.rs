@@ -29,7 +29,7 @@ mod test_run;
 /// only what changed.
 ///
 /// Each run includes the scenarios that matter most to users. Its seed selects further ones for the remaining
-/// time. The run prints the seed.
+/// time; a run that is late skips them, and names them. The run prints the seed.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "qemu-tests/run", after_help = EXAMPLES)]
 pub struct CliOptions {

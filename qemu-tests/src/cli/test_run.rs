@@ -94,7 +94,7 @@ fn run_scenarios(
     let (mut labs, mut machine_duration, mut unsupported) = (Arc::new(Labs::new()), Duration::ZERO, 0);
     for mut jobs in [core, others] {
         // A skipped scenario needs no image.
-        jobs.retain(|job| job.is_in_time(Instant::now(), deadline));
+        runner::skip_late_jobs(&mut jobs, deadline);
         if jobs.is_empty() {
             continue;
         }

@@ -245,7 +245,7 @@ impl Machine for UmlMachine {
 impl Drop for UmlMachine {
     fn drop(&mut self) {
         if let (Some(_), Ok(Some(status))) = (&self.processor, self.process.try_wait()) {
-            println!("       {} had stopped by itself, with {status}", self.name);
+            println!("       {} had stopped unexpectedly, with {status}", self.name);
         }
         // An error is ignored: a caller that can handle it has called `cut_power` itself.
         let _ = self.cut_power();
