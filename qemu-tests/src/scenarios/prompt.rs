@@ -43,7 +43,9 @@ fn check_init_at_prompt(env: &mut TestEnvironment) -> Result<()> {
 fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
     let (unused_tokens, images) = (ClusterTokens::new(env), env.create_image_volume()?);
     let specs = [build_founder_spec(env, &unused_tokens, &images)?, build_worker_spec(env, &unused_tokens, &images)?];
-    let [founder_spec, worker_spec] = specs.map(remove_role_and_token);
+    // The worker keeps the token of another cluster, and the one that is typed has to replace it.
+    let [mut founder_spec, worker_spec] = specs.map(remove_role_and_address);
+    founder_spec.credentials.clear();
     let (mut machine, mut worker) = (env.start_machine(founder_spec)?, env.start_machine(worker_spec)?);
     machine.console().wait_for_text("kubeboot> ", OUTPUT_TIMEOUT)?;
     machine.type_line("token generate")?;
@@ -60,6 +62,10 @@ fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
     machine.console().wait_for_text("The cluster accepts the two tokens", OUTPUT_TIMEOUT)?;
     let mut founder = env.await_ready(machine)?;
     worker.console().wait_for_text("kubeboot> ", OUTPUT_TIMEOUT)?;
+    worker.type_line("token generate")?;
+    worker.console().wait_for("a machine with a token to generate none", OUTPUT_TIMEOUT, |text| {
+        text.split_once("No tokens were generated")?.1.find("kubeboot> ")
+    })?;
     worker.type_line(&format!("join {}", TestNetwork::machine_address(0)))?;
     worker.console().wait_for_text("which is not shown: ", OUTPUT_TIMEOUT)?;
     worker.type_line(&token)?;
@@ -71,9 +77,8 @@ fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
     stop_machines([&mut *worker, &mut *founder.machine])
 }
 
-fn remove_role_and_token(mut spec: MachineSpec) -> MachineSpec {
+fn remove_role_and_address(mut spec: MachineSpec) -> MachineSpec {
     spec.kernel_parameters
         .retain(|parameter| !parameter.starts_with("kubeboot.role=") && !parameter.starts_with("kubeboot.join="));
-    spec.credentials.clear();
     spec
 }

@@ -17,9 +17,15 @@ use crate::host::{files, random};
 /// The number of lines that the prompt reads before it gives up, because a serial line can produce endless noise.
 const MAX_LINES: usize = 1000;
 
-/// What `init` says after `token generate`: without a seed of its own, and with one.
+/// What `init` says about tokens that the console has shown. The person who asked for them may be another one.
 const GENERATED_SEED_NOTE: &str = "The cluster accepts the two tokens that `token generate` showed on this console.";
 const TYPED_SEED_NOTE: &str = "A cluster with the seed that you typed rejects the tokens above.";
+const RESTORE_NOTE: &str = "A restored cluster has the keys of its backup, and rejects the tokens above.";
+const INTERRUPTED_NOTE: &str = "This continues an interrupted init. The cluster accepts the tokens of that attempt. \
+    To reject them later: kubeboot token list, kubeboot token revoke ID";
+/// Why `token generate` is refused. A generated seed would replace the token of the machine's owner.
+const CONFIGURED_TOKEN_NOTE: &str = "No tokens were generated, because this machine's settings have a token. \
+    If that is a seed, get its tokens on your own computer: kubeboot token generate --from FILE";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}
@@ -29,12 +35,14 @@ pub fn run(_: &Args) -> Exit {
     if files::exists(&root.path(paths::PINNED_SETTINGS)) {
         return Exit::Success;
     }
-    match sources::load_settings(&root) {
-        Ok(validated) if validated.settings.role.is_none() => {}
+    let has_configured_token = match sources::load_settings(&root) {
+        Ok(validated) if validated.settings.role.is_none() => validated.token.is_some(),
         // The machine has a role, or its settings are invalid. `kubeboot boot` has already reported that.
         Ok(_) => return Exit::Success,
         Err(_) => return Exit::BadInput,
-    }
+    };
+    let continues_earlier_init = !has_configured_token
+        && [paths::BOOTSTRAP_TOKENS, paths::CLUSTER_RECORD].iter().all(|path| files::exists(&root.path(path)));
     let mut console = Console::open(&root);
     let has_shell = releases::has_shell(&root);
     console.print(|colors| console_text::render_no_role(has_shell, colors));
@@ -48,18 +56,19 @@ pub fn run(_: &Args) -> Exit {
         match parse_command(&line) {
             PromptCommand::Empty => {}
             PromptCommand::Unknown => console.print(|colors| console_text::render_prompt_help(false, colors)),
+            PromptCommand::GenerateTokens if has_configured_token => {
+                console.print(|colors| console_text::format_note(CONFIGURED_TOKEN_NOTE, colors));
+            }
             PromptCommand::GenerateTokens => {
                 let seed = generated_seed.get_or_insert_with(|| Seed::new(random::generate_bytes()));
                 console.print_secret(|colors| console_text::render_requested_tokens(seed, colors));
             }
             // The errors are already on the console, and the user can correct the command and try again.
             PromptCommand::Init(TypedArguments { token, settings, .. }) => {
-                // The person who asked for the tokens may be another one.
-                if generated_seed.is_some() {
-                    let note = if token.is_some() { TYPED_SEED_NOTE } else { GENERATED_SEED_NOTE };
+                let (token, note) = choose_seed(token, &settings, generated_seed.as_ref(), continues_earlier_init);
+                if let Some(note) = note {
                     console.print(|colors| console_text::format_note(note, colors));
                 }
-                let token = token.or_else(|| generated_seed.as_ref().map(Seed::to_text));
                 if run_on_console(&mut console, |note| init::bootstrap_cluster(&root, note, token, &settings)) {
                     return Exit::Success;
                 }
@@ -81,6 +90,22 @@ pub fn run(_: &Args) -> Exit {
         }
     }
     Exit::NoRole
+}
+
+/// Returns the seed for `init`, and a note that says which tokens the cluster accepts.
+fn choose_seed(
+    typed: Option<Zeroizing<String>>,
+    settings: &[String],
+    generated: Option<&Seed>,
+    continues_earlier_init: bool,
+) -> (Option<Zeroizing<String>>, Option<&'static str>) {
+    let restores = settings.iter().any(|setting| setting.trim_start_matches("kubeboot.").starts_with("restore="));
+    match (typed, generated) {
+        (typed, _) if restores => (typed, generated.map(|_| RESTORE_NOTE)),
+        (Some(typed), _) => (Some(typed), generated.map(|_| TYPED_SEED_NOTE)),
+        (None, Some(generated)) => (Some(generated.to_text()), Some(GENERATED_SEED_NOTE)),
+        (None, None) => (None, continues_earlier_init.then_some(INTERRUPTED_NOTE)),
+    }
 }
 
 /// Runs a command, and prints its notes and its error. Returns whether it succeeded.
@@ -136,6 +161,25 @@ mod tests {
             PromptCommand::GenerateTokens => "tokens".to_owned(),
             PromptCommand::Init(arguments) => describe("init", &arguments),
             PromptCommand::Join(arguments) => describe("join", &arguments),
+        }
+    }
+
+    #[test]
+    fn init_says_which_tokens_the_cluster_accepts() {
+        let seed = Seed::new([7; 16]);
+        let seed_text = seed.to_text();
+        for (line, generated, was_interrupted, expected_seed, expected_note) in [
+            ("", None, false, None, None),
+            ("", None, true, None, Some(INTERRUPTED_NOTE)),
+            ("", Some(&seed), true, Some(seed_text.as_str()), Some(GENERATED_SEED_NOTE)),
+            ("kb1s-0", None, true, Some("kb1s-0"), None),
+            ("kb1s-0", Some(&seed), false, Some("kb1s-0"), Some(TYPED_SEED_NOTE)),
+            ("restore=backup", Some(&seed), false, None, Some(RESTORE_NOTE)),
+            ("kubeboot.restore=backup", Some(&seed), false, None, Some(RESTORE_NOTE)),
+        ] {
+            let TypedArguments { token, settings, .. } = TypedArguments::parse_line(line).unwrap();
+            let (token, note) = choose_seed(token, &settings, generated, was_interrupted);
+            assert_eq!((token.as_deref().map(String::as_str), note), (expected_seed, expected_note), "{line}");
         }
     }
 
