@@ -248,7 +248,13 @@ fn bootstrap_with_and_check_workloads(
     let founder = env.await_ready(machine)?;
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
     workload::check_workload(&founder)?;
-    check_contains(&founder.machine.console().text(), &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
+    let console = founder.machine.console().text();
+    check_contains(&console, &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
+    // This founder has generated its seed. The founder that a worker joins was given one.
+    ensure!(
+        !console.contains("kb1s-") && !console.contains("kb1c-"),
+        "the console shows the seed or a control plane's token"
+    );
     let expected = format!("v{}", env.lab.kubernetes_version);
     let kubelet = ["get", "node", &founder.node_name, "-o", "jsonpath={.status.nodeInfo.kubeletVersion}"];
     let kubelet = founder.kubectl.run(&kubelet)?;
