@@ -34,16 +34,18 @@ pub struct ScenarioJob {
 }
 
 impl ScenarioJob {
-    /// Whether the job may start at `now`. A sampled scenario may only if it usually ends by the deadline.
+    /// Whether the job may start at `now`. Most scenarios may only if they usually end by the deadline.
     fn is_in_time(&self, now: Instant, deadline: Option<Instant>) -> bool {
         match (self.scenario.schedule, deadline) {
-            (Schedule::Sampled(minutes), Some(deadline)) => now + Duration::from_secs(60) * minutes <= deadline,
+            (Schedule::UnlessLate(minutes) | Schedule::Sampled(minutes), Some(deadline)) => {
+                now + Duration::from_secs(60) * minutes <= deadline
+            }
             _ => true,
         }
     }
 }
 
-/// Removes the sampled scenarios that would end after the deadline, and prints a line for each.
+/// Removes the scenarios that are too late for the deadline, and prints a line for each.
 pub fn skip_late_jobs(jobs: &mut Vec<ScenarioJob>, deadline: Option<Instant>) {
     for job in jobs.extract_if(.., |job| !job.is_in_time(Instant::now(), deadline)) {
         println!("[skip]         {}: the run would take too long", job.scenario.name);
@@ -120,8 +122,8 @@ struct JobQueue {
     counts: TestCounts,
 }
 
-/// Runs the jobs, prints a line for each, and counts how many passed and failed. Skips a sampled scenario whose turn
-/// comes too late for the deadline.
+/// Runs the jobs, prints a line for each, and counts how many passed and failed. Skips a scenario whose turn comes
+/// too late for the deadline.
 #[must_use]
 pub fn run_jobs(
     labs: &Arc<Labs>,
@@ -319,15 +321,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sampled_scenario_can_be_too_late() {
+    fn scenario_of_every_run_is_never_too_late() {
         let (now, minute) = (Instant::now(), Duration::from_secs(60));
         let find_job = |schedule| {
             let scenario = crate::scenarios::list_all().into_iter().find(|scenario| scenario.schedule == schedule);
             ScenarioJob { scenario: scenario.unwrap(), seed: 0 }
         };
-        let sampled = find_job(Schedule::Sampled(2));
-        assert!(sampled.is_in_time(now, Some(now + 2 * minute)) && sampled.is_in_time(now, None));
-        assert!(!sampled.is_in_time(now, Some(now + minute)));
+        for (job, minutes) in [(find_job(Schedule::Sampled(2)), 2), (find_job(Schedule::UnlessLate(10)), 10)] {
+            assert!(job.is_in_time(now, Some(now + minutes * minute)) && job.is_in_time(now, None));
+            assert!(!job.is_in_time(now + minute, Some(now + minutes * minute)));
+        }
         assert!(find_job(Schedule::Always).is_in_time(now + minute, Some(now)));
     }
 

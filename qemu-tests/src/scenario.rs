@@ -34,12 +34,22 @@ pub struct Scenario {
 pub enum Schedule {
     /// Every run: these scenarios cover what users would miss the most.
     Always,
+    /// Every run that is not late. The number is roughly the minutes that the scenario takes.
+    UnlessLate(u32),
     /// Runs whose seed selects it, unless they are late. The number is roughly the minutes of work for one of two busy
     /// processors.
     Sampled(u32),
     /// Only runs with `--long`: it needs an image or an older Kubernetes that no other test needs, or it takes more
     /// time than a run has for sampled scenarios.
     LongRunsOnly,
+}
+
+impl Schedule {
+    /// Whether a run selects the scenario whatever its seed is.
+    #[must_use]
+    pub fn is_core(self) -> bool {
+        matches!(self, Self::Always | Self::UnlessLate(_))
+    }
 }
 
 /// What a scenario requires of its machines.

@@ -29,7 +29,8 @@ mod test_run;
 /// only what changed.
 ///
 /// Each run includes the scenarios that matter most to users. Its seed selects further ones for the remaining
-/// time; a run that is late skips them, and names them. The run prints the seed.
+/// time, and the run prints the seed. A run that is late, such as the first on a small computer, skips all but a few
+/// scenarios and names them; the next run has time for them.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "qemu-tests/run", after_help = EXAMPLES)]
 pub struct CliOptions {
@@ -112,9 +113,9 @@ enum Benchmark {
 /// run with a warm cache should take 45 minutes; its last lines say how long it took.
 const SAMPLED_SCENARIO_MINUTES: u32 = 14;
 
-/// A run skips a sampled scenario that would end later than this after the run's start, as on a slow host or with
-/// empty caches. A run should end within 70 minutes even if its last scenario takes twice its usual time.
-const SAMPLE_DEADLINE: Duration = Duration::from_secs(55 * 60);
+/// A run skips what would end later than this after its start, as on a slow host or with empty caches. That leaves
+/// time within 70 minutes for the scenarios that it never skips, or for one that takes twice as long as usual.
+const SKIP_DEADLINE: Duration = Duration::from_secs(55 * 60);
 
 /// How many power cuts a run makes: normally, and with `--long`.
 const POWER_CUT_COUNTS: (usize, usize) = (3, 20);
@@ -196,7 +197,7 @@ impl CliOptions {
         }
         let sample = sample_scenarios(&all, seed, SAMPLED_SCENARIO_MINUTES);
         let is_selected =
-            |scenario: &&Scenario| self.long || scenario.schedule == Schedule::Always || sample.contains(scenario.name);
+            |scenario: &&Scenario| self.long || scenario.schedule.is_core() || sample.contains(scenario.name);
         all.into_iter().filter(is_selected).collect()
     }
 
@@ -216,10 +217,9 @@ impl CliOptions {
         }
     }
 
-    /// Returns when the sampled scenarios of a run that started at `start` should have ended. A run with `--only` or
-    /// `--long` skips nothing.
-    fn sample_deadline(&self, start: Instant) -> Option<Instant> {
-        (self.only.is_empty() && !self.long).then(|| start + SAMPLE_DEADLINE)
+    /// Returns the deadline of a run that started at `start`. A run with `--only` or `--long` skips nothing.
+    fn skip_deadline(&self, start: Instant) -> Option<Instant> {
+        (self.only.is_empty() && !self.long).then(|| start + SKIP_DEADLINE)
     }
 
     /// Returns an error if a name given with `--only` is not part of any name.
@@ -252,6 +252,7 @@ impl CliOptions {
         for scenario in selected {
             let schedule = match scenario.schedule {
                 Schedule::Always => "each run",
+                Schedule::UnlessLate(_) => "each run that is not late",
                 Schedule::Sampled(_) => "if the seed selects it",
                 Schedule::LongRunsOnly => "--long",
             };
@@ -379,7 +380,7 @@ mod tests {
                 .map(|scenario| scenario.name)
                 .collect()
         };
-        let always = list_names(|schedule| schedule == Schedule::Always);
+        let always = list_names(|schedule| matches!(schedule, Schedule::Always | Schedule::UnlessLate(_)));
         let mut missing = list_names(|schedule| matches!(schedule, Schedule::Sampled(_)));
         for seed in 0..100 {
             let names: BTreeSet<_> = select(seed).into_iter().map(|(name, _)| name).collect();
@@ -392,9 +393,9 @@ mod tests {
     #[test]
     fn named_and_long_runs_have_no_deadline() {
         let start = Instant::now();
-        assert_eq!(parse(&[]).sample_deadline(start), Some(start + SAMPLE_DEADLINE));
-        assert_eq!(parse(&["--long"]).sample_deadline(start), None);
-        assert_eq!(parse(&["--only", "preflight"]).sample_deadline(start), None);
+        assert_eq!(parse(&[]).skip_deadline(start), Some(start + SKIP_DEADLINE));
+        assert_eq!(parse(&["--long"]).skip_deadline(start), None);
+        assert_eq!(parse(&["--only", "preflight"]).skip_deadline(start), None);
     }
 
     #[test]

@@ -17,7 +17,6 @@ use crate::lab::{Lab, Labs};
 use crate::machine::Backend;
 use crate::qemu::QemuBackend;
 use crate::runner::{self, HostCapacity, ScenarioJob};
-use crate::scenario::Schedule;
 use crate::summary::RunSummary;
 use crate::test_image::{TestRelease, build_test_image};
 use crate::uml::{self, Uml};
@@ -33,6 +32,9 @@ const MIN_FREE_CACHE: (u64, u64) = (4 << 30, 20 << 30);
 /// The highest median of founders' time until Ready, as a multiple of the time until kubeboot's first unit in the same
 /// boot. A slow host lengthens both. Single boots were measured at 3 to 8, and one in QEMU at 18.
 const MAX_BOOT_TIME_RATIO: f64 = 20.0;
+
+/// How long the checks' tools take to build beside machines, if no cache has them.
+const TOOL_BUILD_TIME: Duration = Duration::from_secs(15 * 60);
 
 /// Returns an error unless this process is allowed to run machines and the cache has enough free space.
 pub(super) fn check_prerequisites() -> Result<()> {
@@ -53,9 +55,9 @@ pub(super) fn check_prerequisites() -> Result<()> {
 }
 
 /// Runs the checks that need no tool of their own, the scenarios, and the other checks. The tools, and before them
-/// user-mode Linux, are built in the background.
+/// user-mode Linux, are built in the background. If the tools' turn comes too late, their checks are skipped.
 pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Vec<ScenarioJob>) -> Result<RunSummary> {
-    let deadline = options.sample_deadline(Instant::now());
+    let deadline = options.skip_deadline(Instant::now());
     let (first_checks, last_checks): (Vec<_>, Vec<_>) = checks::CHECKS
         .iter()
         .filter(|check| options.selects_check(check))
@@ -64,21 +66,28 @@ pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Ve
     if !jobs.is_empty() && options.backend != Some(BackendKind::Qemu) {
         builds.push(|| uml::kernel::get_or_build().map(drop));
     }
-    builds.extend(last_checks.iter().filter_map(|check| check.build_tool));
+    let tool_builds = last_checks.iter().filter_map(|check| check.build_tool).collect();
     let mut summary = RunSummary::default();
     options.report_left_out(seed, &mut summary.not_run);
-    let mut builds = BackgroundBuilds::start(builds);
-    let first_duration = checks::run_checks(&first_checks, &mut summary);
+    let mut builds = BackgroundBuilds::start(builds, tool_builds, deadline.map(|end| end - TOOL_BUILD_TIME));
+    let mut duration = checks::run_checks(&first_checks, &mut summary);
     if !jobs.is_empty() {
         run_scenarios(options, jobs, deadline, &mut builds, &mut summary)?;
     }
     builds.wait();
-    let duration = first_duration + checks::run_checks(&last_checks, &mut summary);
+    if builds.has_skipped_optional() {
+        for check in &last_checks {
+            println!("[skip]         {}: the run would take too long", check.name);
+        }
+        summary.not_run.push(format!("{} checks, because building their tools would take too long", last_checks.len()));
+    } else {
+        duration += checks::run_checks(&last_checks, &mut summary);
+    }
     summary.durations.insert(0, format!("checks {} s", duration.as_secs()));
     Ok(summary)
 }
 
-/// Runs the scenarios of every run, and then the others. Sampled ones run only as far as they fit before the deadline.
+/// Runs the core scenarios, and then the others, as far as the deadline allows.
 fn run_scenarios(
     options: &CliOptions,
     jobs: Vec<ScenarioJob>,
@@ -90,7 +99,7 @@ fn run_scenarios(
     // The start may install packages.
     let run = Arc::new(timeout::run_with_timeout(checks::CHECK_TIMEOUT, "apt-get", TestRun::start)?);
     let (core, others): (Vec<_>, Vec<_>) =
-        jobs.into_iter().partition(|job| deadline.is_none() || job.scenario.schedule == Schedule::Always);
+        jobs.into_iter().partition(|job| deadline.is_none() || job.scenario.schedule.is_core());
     let (mut labs, mut machine_duration, mut unsupported) = (Arc::new(Labs::new()), Duration::ZERO, 0);
     for mut jobs in [core, others] {
         // A skipped scenario needs no image.
@@ -120,7 +129,7 @@ fn run_scenarios(
     }
     let too_late = selected - unsupported - summary.scenarios.passed - summary.scenarios.failed;
     if too_late > 0 {
-        summary.not_run.push(format!("{too_late} sampled scenarios, because the run would take too long"));
+        summary.not_run.push(format!("{too_late} scenarios, because the run would take too long"));
     }
     summary.durations.push(format!("building {} s", start.elapsed().saturating_sub(machine_duration).as_secs()));
     summary.durations.push(format!("machines {} s", machine_duration.as_secs()));

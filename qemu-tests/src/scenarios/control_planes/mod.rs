@@ -27,7 +27,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "Control planes join at once, the API survives the loss of one, and a new machine replaces it",
         requirements: Requirements { machine_count: 5, ..ONE_MACHINE },
-        schedule: Schedule::Always,
+        schedule: Schedule::UnlessLate(10),
         run: |env| loss::check_control_plane_loss(env, CONTROL_PLANES[0]),
     },
     Scenario {

@@ -53,7 +53,7 @@ pub const SCENARIOS: &[Scenario] = &[
     define(
         "Upgrade: a lone control plane swaps while pods run, and leaves a broken release",
         1,
-        Schedule::Always,
+        Schedule::UnlessLate(7),
         good_releases::check_control_plane,
     ),
     define(
