@@ -41,8 +41,6 @@ pub fn run(_: &Args) -> Exit {
         Ok(_) => return Exit::Success,
         Err(_) => return Exit::BadInput,
     };
-    let continues_earlier_init = !has_configured_token
-        && [paths::BOOTSTRAP_TOKENS, paths::CLUSTER_RECORD].iter().all(|path| files::exists(&root.path(path)));
     let mut console = Console::open(&root);
     let has_shell = releases::has_shell(&root);
     console.print(|colors| console_text::render_no_role(has_shell, colors));
@@ -65,6 +63,7 @@ pub fn run(_: &Args) -> Exit {
             }
             // The errors are already on the console, and the user can correct the command and try again.
             PromptCommand::Init(TypedArguments { token, settings, .. }) => {
+                let continues_earlier_init = !has_configured_token && has_cluster_with_tokens(&root);
                 let (token, note) = choose_seed(token, &settings, generated_seed.as_ref(), continues_earlier_init);
                 if let Some(note) = note {
                     console.print(|colors| console_text::format_note(note, colors));
@@ -90,6 +89,11 @@ pub fn run(_: &Args) -> Exit {
         }
     }
     Exit::NoRole
+}
+
+/// Returns whether an earlier `init` has written the cluster's identity and its first tokens.
+fn has_cluster_with_tokens(root: &SystemRoot) -> bool {
+    [paths::BOOTSTRAP_TOKENS, paths::CLUSTER_RECORD].iter().all(|path| files::exists(&root.path(path)))
 }
 
 /// Returns the seed for `init`, and a note that says which tokens the cluster accepts.
