@@ -28,9 +28,9 @@ mod test_run;
 /// processors and memory allow. The first run builds everything (half an hour on two cores); later runs build
 /// only what changed.
 ///
-/// Each run includes the scenarios that matter most to users. Its seed selects further ones for the remaining
-/// time, and the run prints the seed. A run that is late, such as the first on a small computer, skips all but a few
-/// scenarios and names them; the next run has time for them.
+/// A run includes the scenarios that matter most to users. Its seed selects further ones for the remaining time, and
+/// the run prints the seed. A run that is late, such as the first on a small computer, skips all but a few scenarios,
+/// and may skip fuzzing and the checks of dependencies. It names what it skips, and does not fail because of that.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "qemu-tests/run", after_help = EXAMPLES)]
 pub struct CliOptions {

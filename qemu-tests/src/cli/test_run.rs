@@ -79,7 +79,7 @@ pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Ve
         for check in &last_checks {
             println!("[skip]         {}: the run would take too long", check.name);
         }
-        summary.not_run.push(format!("{} checks, because building their tools would take too long", last_checks.len()));
+        summary.not_run.push(format!("{} checks, because the run would take too long", last_checks.len()));
     } else {
         duration += checks::run_checks(&last_checks, &mut summary);
     }
