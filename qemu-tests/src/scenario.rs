@@ -89,12 +89,12 @@ pub const ONE_MACHINE: Requirements = Requirements {
     memory_mib: 2048,
     release: TestRelease::Default,
     joining_release: None,
-    timeout: Duration::from_secs(30 * 60),
+    timeout: Duration::from_secs(25 * 60),
 };
 
 /// How long a machine may take from power-on to Ready on a busy build machine that emulates the processor. In
 /// QEMU it took from 216 s to 887 s.
-pub const READY_TIMEOUT: Duration = Duration::from_secs(1500);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(1200);
 /// How long a clean shutdown may take.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long kubeboot may take to write an early message to the console or the report channel.

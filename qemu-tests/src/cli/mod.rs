@@ -113,8 +113,8 @@ enum Benchmark {
 /// run with a warm cache should take 45 minutes; its last lines say how long it took.
 const SAMPLED_SCENARIO_MINUTES: u32 = 14;
 
-/// A run skips what would end later than this after its start, as on a slow host or with empty caches. That leaves
-/// time within 70 minutes for the scenarios that it never skips, or for one that takes twice as long as usual.
+/// A run skips what would end later than this after its start, as on a slow host or with empty caches. The aim for a
+/// whole run is 70 minutes, and the scenarios that it never skips may still follow.
 const SKIP_DEADLINE: Duration = Duration::from_secs(55 * 60);
 
 /// How many power cuts a run makes: normally, and with `--long`.
