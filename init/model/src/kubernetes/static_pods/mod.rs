@@ -171,6 +171,8 @@ impl StaticPod {
             "livenessProbe": self.probes.probe(self.probes.liveness_path, 10, 8),
             "volumeMounts": mounts.iter().map(|mount| mount.volume_mount()).collect::<Vec<_>>(),
         });
+        // A restarted kubelet skips the startup probe of a running container, and would kill one that starts slowly.
+        container["livenessProbe"]["initialDelaySeconds"] = json!(STARTUP_TIMEOUT_SECONDS);
         if let Some(path) = self.probes.readiness_path {
             container["readinessProbe"] = self.probes.probe(path, 5, 3);
         }
