@@ -13,7 +13,7 @@ use base64::Engine;
 use boot_loader::LoadedEntry;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use processor::ReservedProcessor;
+use processor::{Load, ReservedProcessor};
 use tempfile::TempDir;
 
 use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
@@ -83,12 +83,10 @@ impl Backend for Uml {
         );
         // The directory needs a short name, because a socket's path can have at most 108 bytes.
         let sockets = tempfile::tempdir().context("can't create a folder for the control socket")?;
-        let processor = ReservedProcessor::reserve()?;
         // The kernel kills the machine when this process ends, for whatever reason.
         let mut command = Command::new("setpriv");
         command
-            .args(["--pdeathsig", "KILL", "setsid", "taskset", "--cpu-list", &processor.number().to_string()])
-            .args(["ip", "netns", "exec", network.namespace()])
+            .args(["--pdeathsig", "KILL", "setsid", "ip", "netns", "exec", network.namespace()])
             .arg(&self.kernel)
             .args(self.kernel_arguments(spec)?);
         if spec.is_connected {
@@ -107,6 +105,9 @@ impl Backend for Uml {
         // makes the host schedule them as one (autogroup). Otherwise a machine loses its processor at each system call.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = command.spawn().with_context(|| format!("can't start {}", self.kernel.display()))?;
+        let is_worker = spec.kernel_parameters.iter().any(|parameter| parameter == "kubeboot.role=worker");
+        let load = if is_worker { Load::Worker } else { Load::ControlPlane };
+        let processor = ReservedProcessor::reserve(get_process_id(&process)?, load)?;
         let (stdin, stdout, stderr) = (process.stdin.take(), process.stdout.take(), process.stderr.take());
         let (Some(keyboard), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
             bail!("{} has no pipes for its serial lines", spec.name);
@@ -169,6 +170,10 @@ impl Uml {
     }
 }
 
+fn get_process_id(process: &Child) -> Result<Pid> {
+    Ok(Pid::from_raw(i32::try_from(process.id()).context("a process id beyond 31 bits")?))
+}
+
 struct UmlMachine {
     name: String,
     process: Child,
@@ -227,8 +232,7 @@ impl Machine for UmlMachine {
         if self.processor.is_none() {
             return Ok(());
         }
-        let group = Pid::from_raw(i32::try_from(self.process.id()).context("a process id beyond 31 bits")?);
-        match killpg(group, Signal::SIGKILL) {
+        match killpg(get_process_id(&self.process)?, Signal::SIGKILL) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
             Err(error) => bail!("can't cut the power of {}: {error}", self.name),
         }

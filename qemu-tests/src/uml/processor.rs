@@ -1,70 +1,134 @@
-//! Reserves one of the host's processors for each machine while it runs.
+//! Keeps each machine on one of the host's processors, and spreads the machines evenly.
 //!
 //! A machine's kernel and its processes are processes of the host. They alternate at every system call and page
 //! fault, and never run at the same time. On two processors, each change would have to wake the other processor.
 //! If the host is a virtual machine itself, that costs an interrupt and a VM exit.
+//!
+//! The host's scheduler can't move such a machine, so this module does, whenever a machine starts or stops.
+//! Otherwise two control planes can starve on one processor while the other one is nearly idle.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::fs;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result};
-use nix::sched::{CpuSet, sched_getaffinity};
-use nix::unistd::Pid;
+use nix::errno::Errno;
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::{Pid, getsid};
 
-/// How many machines of this test run each processor has.
-static MACHINES_PER_PROCESSOR: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+/// The running machines of this test run, in the order of their start.
+static MACHINES: Mutex<Vec<(Pid, Load)>> = Mutex::new(Vec::new());
 
-/// A machine's reservation of a processor. Dropping it releases the processor.
-pub struct ReservedProcessor(usize);
+/// How much processor time a machine needs, in relation to other machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Load {
+    /// A worker.
+    Worker = 1,
+    /// A control plane, or a machine whose role is not known.
+    ControlPlane = 3,
+}
+
+/// A machine's place on the host's processors. Dropping it gives the place to the other machines.
+pub struct ReservedProcessor(Pid);
 
 impl ReservedProcessor {
-    /// Reserves the processor with the fewest machines, among those that this process may use.
+    /// Reserves a processor for the machine whose processes are the session of `kernel`.
     ///
     /// # Errors
-    /// The host does not say which processors may be used, or none may.
-    pub fn reserve() -> Result<Self> {
-        let allowed = sched_getaffinity(Pid::from_raw(0)).context("can't read which processors may be used")?;
-        let mut machines = MACHINES_PER_PROCESSOR.lock().unwrap_or_else(PoisonError::into_inner);
-        let usable = (0..CpuSet::count()).filter(|number| allowed.is_set(*number).unwrap_or(false));
-        let number = find_least_loaded(usable, &machines).context("no processor may be used")?;
-        *machines.entry(number).or_default() += 1;
-        Ok(Self(number))
-    }
-
-    /// The processor's number on the host.
-    pub fn number(&self) -> usize {
-        self.0
+    /// The host does not say which processors may be used, or refuses to move a process.
+    pub fn reserve(kernel: Pid, load: Load) -> Result<Self> {
+        let reservation = Self(kernel);
+        change_machines(|machines| machines.push((kernel, load)))?;
+        Ok(reservation)
     }
 }
 
 impl Drop for ReservedProcessor {
     fn drop(&mut self) {
-        let mut machines = MACHINES_PER_PROCESSOR.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = machines.get_mut(&self.0) {
-            *count = count.saturating_sub(1);
+        if let Err(error) = change_machines(|machines| machines.retain(|(kernel, _)| *kernel != self.0)) {
+            println!("       the remaining machines stay on their processors: {error:#}");
         }
     }
 }
 
-/// Returns the first of the processors that have the fewest machines.
-fn find_least_loaded(usable: impl Iterator<Item = usize>, machines: &BTreeMap<usize, usize>) -> Option<usize> {
-    usable.min_by_key(|number| machines.get(number).copied().unwrap_or(0))
+/// Changes the list of machines, and moves each to its processor.
+fn change_machines(change: impl FnOnce(&mut Vec<(Pid, Load)>)) -> Result<()> {
+    let mut machines = MACHINES.lock().unwrap_or_else(PoisonError::into_inner);
+    change(&mut machines);
+    let allowed = sched_getaffinity(Pid::from_raw(0)).context("can't read which processors may be used")?;
+    let usable: Vec<usize> = (0..CpuSet::count()).filter(|number| allowed.is_set(*number).unwrap_or(false)).collect();
+    assign_processors(&machines, &usable).into_iter().try_for_each(|(kernel, number)| move_session(kernel, number))
+}
+
+/// Gives each machine the processor with the least load so far, the heaviest machines first.
+fn assign_processors(machines: &[(Pid, Load)], usable: &[usize]) -> BTreeMap<Pid, usize> {
+    let mut machines = machines.to_vec();
+    machines.sort_by_key(|(_, load)| Reverse(*load));
+    let mut totals: BTreeMap<usize, u32> = usable.iter().map(|number| (*number, 0)).collect();
+    let assign = |(kernel, load): (Pid, Load)| {
+        let (number, total) = totals.iter_mut().min_by_key(|(_, total)| **total)?;
+        *total += load as u32;
+        Some((kernel, *number))
+    };
+    machines.into_iter().filter_map(assign).collect()
+}
+
+/// Moves all threads of a session to one processor. The leader moves first, because new processes inherit from it.
+fn move_session(leader: Pid, number: usize) -> Result<()> {
+    let mut processor = CpuSet::new();
+    processor.set(number).with_context(|| format!("there is no processor {number}"))?;
+    let move_thread = |thread| match sched_setaffinity(thread, &processor) {
+        Ok(()) | Err(Errno::ESRCH) => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("can't move thread {thread} to processor {number}")),
+    };
+    move_thread(leader)?;
+    let processes = list_ids("/proc").into_iter().filter(|process| getsid(Some(*process)) == Ok(leader));
+    processes.flat_map(|process| list_ids(&format!("/proc/{process}/task"))).try_for_each(move_thread)
+}
+
+/// Returns the processes or threads in a folder of `/proc`. The folder of a process that has ended has none.
+fn list_ids(folder: &str) -> Vec<Pid> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::Load::{ControlPlane, Worker};
     use super::*;
 
+    fn assign(loads: &[Load], usable: &[usize]) -> Vec<usize> {
+        let machines: Vec<_> = (1..).map(Pid::from_raw).zip(loads.iter().copied()).collect();
+        assign_processors(&machines, usable).into_values().collect()
+    }
+
     #[test]
-    fn machines_are_spread_over_the_usable_processors() {
-        let mut machines = BTreeMap::new();
-        let mut reserved = Vec::new();
-        for _ in 0..5 {
-            let number = find_least_loaded([1, 3].into_iter(), &machines).unwrap();
-            *machines.entry(number).or_default() += 1;
-            reserved.push(number);
-        }
-        assert_eq!(reserved, [1, 3, 1, 3, 1]);
-        assert_eq!(find_least_loaded(std::iter::empty(), &machines), None);
+    fn workers_go_where_fewer_control_planes_run() {
+        assert_eq!(assign(&[ControlPlane, Worker, Worker, ControlPlane, ControlPlane], &[1, 3]), [1, 3, 3, 3, 1]);
+    }
+
+    #[test]
+    fn two_remaining_control_planes_get_a_processor_each() {
+        assert_eq!(assign(&[ControlPlane, Worker, Worker, ControlPlane], &[0, 1]), [0, 0, 1, 1]);
+    }
+
+    #[test]
+    fn move_reaches_every_process_of_the_session() {
+        let mut command = Command::new("setsid");
+        command.args(["sh", "-c", "sh -c 'echo $$; read -r line'; true"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut session = command.spawn().unwrap();
+        let child = BufReader::new(session.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let (leader, child) = (Pid::from_raw(session.id().try_into().unwrap()), Pid::from_raw(child.parse().unwrap()));
+        let number = nix::sched::sched_getcpu().unwrap();
+        let mut expected = CpuSet::new();
+        expected.set(number).unwrap();
+        move_session(leader, number).unwrap();
+        assert_eq!([leader, child].map(|process| sched_getaffinity(process).unwrap()), [expected; 2]);
+        // This closes the shells' input, which ends them.
+        session.wait().unwrap();
     }
 }
