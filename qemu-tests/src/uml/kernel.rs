@@ -15,6 +15,8 @@ use crate::apt;
 const SOURCE_PACKAGE: &str = "linux-source-7.2";
 /// Options added to the kernel's `ARCH=um defconfig`.
 const CONFIG_FRAGMENT: &str = include_str!("../../uml.config");
+/// A file that the patches include, and its place in the kernel source.
+const VDSO_CLOCK: (&str, &str) = (include_str!("vdso_clock.h"), "arch/um/include/shared/vdso_clock.h");
 /// Changes to the kernel source: the file, the text that it must contain exactly once, and the replacement.
 const SOURCE_PATCHES: &[(&str, &str, &str)] = &[
     // The kubelet reads the clock speed from /proc/cpuinfo, where user-mode Linux has none. This adds the line.
@@ -49,6 +51,42 @@ const SOURCE_PATCHES: &[(&str, &str, &str)] = &[
         "\t\tnet_err_ratelimited(\"%s: the host refused a read or write\\n\", dev->name);\n\
          \t\tvp->in_error = false;\n",
     ),
+    // Go's runtime sleeps for 20 µs at a time. At most one timer interrupt per millisecond serves all sleepers.
+    ("arch/um/include/linux/time-internal.h", "#define TIMER_MIN_DELTA  500\n", "#define TIMER_MIN_DELTA 1000000\n"),
+    // The three parts of `vdso_clock.h`: the kernel publishes its clock, the vDSO reads it, and the host answers.
+    (
+        "arch/x86/um/vdso/vma.c",
+        "static int __init init_vdso(void)\n{\n\tBUG_ON(vdso_end - vdso_start > PAGE_SIZE);\n",
+        "#include <linux/pvclock_gtod.h>\n#include <vdso_clock.h>\n\
+         static int on_clock_change(struct notifier_block *block, unsigned long was_set, void *timekeeper)\n{\n\
+         \tpublish_vdso_clock(find_vdso_clock(page_address(um_vdso)), timekeeper);\n\treturn NOTIFY_OK;\n}\n\
+         static struct notifier_block clock_notifier = { .notifier_call = on_clock_change };\n\
+         static int __init init_vdso(void)\n{\n\
+         \tBUG_ON(vdso_end - vdso_start > PAGE_SIZE - sizeof(struct vdso_clock));\n",
+    ),
+    (
+        "arch/x86/um/vdso/vma.c",
+        "\tcopy_page(page_address(um_vdso), vdso_start);\n",
+        "\tmemcpy_and_pad(page_address(um_vdso), PAGE_SIZE, vdso_start, vdso_end - vdso_start, 0);\n\
+         \tpvclock_gtod_register_notifier(&clock_notifier);\n",
+    ),
+    (
+        "arch/x86/um/vdso/um_vdso.c",
+        "int __vdso_clock_gettime(clockid_t clock, struct __kernel_timespec *ts)\n{\n",
+        "#include <vdso_clock.h>\n\
+         int __vdso_clock_gettime(clockid_t clock, struct __kernel_timespec *ts)\n{\n\
+         \tif (read_vdso_clock(find_vdso_clock((void *)_THIS_IP_), clock, ts))\n\t\treturn 0;\n",
+    ),
+    (
+        "arch/um/kernel/skas/stub_exe.c",
+        "\t\tstruct sock_filter filter[] = {\n",
+        "#define HOST_CLOCK_MARK_ONLY\n#include <vdso_clock.h>\n\t\tstruct sock_filter filter[] = {\n\
+         \t\t\tBPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),\n\
+         \t\t\tBPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, __NR_clock_gettime, 0, 3),\n\
+         \t\t\tBPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, args[2])),\n\
+         \t\t\tBPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, HOST_CLOCK_MARK, 0, 1),\n\
+         \t\t\tBPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),\n",
+    ),
 ];
 
 /// Returns the kernel, which is a program of the host. Builds it if it is not in the cache.
@@ -62,8 +100,8 @@ pub fn get_or_build() -> Result<PathBuf> {
 /// Returns the cache key: a digest of the package name, the options and the patches. The package's version is not
 /// part of it; the build saves it beside the kernel.
 fn compute_cache_key() -> CacheKey {
-    let key =
-        CacheKey::builder("user-mode Linux kernel").input("package", SOURCE_PACKAGE).input("config", CONFIG_FRAGMENT);
+    let key = CacheKey::builder("user-mode Linux kernel").input("package", SOURCE_PACKAGE);
+    let key = key.input("config", CONFIG_FRAGMENT).input("header", VDSO_CLOCK.0);
     let patched = SOURCE_PATCHES
         .iter()
         .fold(key, |key, (file, from, to)| key.input("file", file).input("from", from).input("to", to));
@@ -98,6 +136,8 @@ fn build_kernel(folder: &Path) -> Result<()> {
 }
 
 fn patch_source(source: &Path) -> Result<()> {
+    let (text, file) = VDSO_CLOCK;
+    fs::write(source.join(file), text).with_context(|| format!("can't add {file} to the kernel's source"))?;
     for (file, from, to) in SOURCE_PATCHES {
         let path = source.join(file);
         let text = fs::read_to_string(&path).with_context(|| format!("can't read {}", path.display()))?;
