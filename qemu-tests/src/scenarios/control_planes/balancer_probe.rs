@@ -11,6 +11,8 @@ use crate::wait::{PollOutcome, await_condition};
 
 /// File on a node with the times at which an API server answered through the node's balancer.
 const PROBE_LOG: &str = "/run/balancer-probe";
+/// File on a node that ends the probe.
+const STOP_FILE: &str = "/run/balancer-probe.stop";
 
 /// Starts a loop in a pod on a node. It asks for the API server's readiness through the node's balancer, each time
 /// over a new connection, and logs when it gets an answer.
@@ -21,7 +23,7 @@ pub fn start_probe(kubectl: &Kubectl, node: &str) -> Result<()> {
     let request = format!("wget -q -T 2 --no-check-certificate -O /dev/null {BALANCER_URL}/readyz");
     let log_time = "read -r now rest </proc/uptime && echo \"$now\"";
     let script = format!(
-        "for i in $(seq 600); do {request} && {log_time}; usleep 200000; done \
+        "for i in $(seq 3000); do [ -e /host{STOP_FILE} ] && break; {request} && {log_time}; usleep 200000; done \
          >/host{PROBE_LOG} 2>/host{PROBE_LOG}.errors &"
     );
     // This starts the node's privileged pod, which is on the host network.
@@ -36,12 +38,14 @@ pub fn start_probe(kubectl: &Kubectl, node: &str) -> Result<()> {
     })
 }
 
-/// Returns the longest time between two answers, or between the last answer and now.
+/// Returns the longest time between two answers, or between the last answer and now. Then stops the probe, because
+/// its TLS handshakes take processor time that the API servers need on a small host.
 ///
 /// # Errors
 /// The log can't be read, or has no answers.
 pub fn measure_longest_outage(kubectl: &Kubectl, node: &str) -> Result<Duration> {
-    let log = run_on_node(kubectl, Some(node), &["cat", PROBE_LOG, "/proc/uptime"])?;
+    let script = format!("cat {PROBE_LOG} /proc/uptime && touch {STOP_FILE}");
+    let log = run_on_node(kubectl, Some(node), &["sh", "-c", &script])?;
     let times = log.lines().map(|line| line.split(' ').next().unwrap_or_default().parse::<f64>());
     let times = times.collect::<Result<Vec<_>, _>>().with_context(|| format!("the probe on {node} logged: {log}"))?;
     ensure!(times.len() > 2, "the probe on {node} logged no answers: {log}");
