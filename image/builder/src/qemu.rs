@@ -21,6 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The last message of a kernel without a root file system.
 const MISSING_ROOT_MESSAGE: &str = "Unable to mount root fs";
+/// Go's runtime sleeps for 20 µs at a time, and each switch between processes empties the emulator's caches. With
+/// this parameter, sleepers wake together at the next tick.
+const EMULATION_KERNEL_PARAMETER: &str = "highres=off";
 
 /// What runs the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
@@ -194,7 +197,8 @@ impl MachineConfig {
     }
 
     fn add_boot_arguments(&self, tools: &ToolsTree, arguments: &mut Arguments) -> Result<()> {
-        let parameters = self.kernel_parameters.join(" ");
+        let tuning = (self.accelerator == Accelerator::Tcg).then_some(EMULATION_KERNEL_PARAMETER.to_owned());
+        let parameters = [tuning.as_slice(), &self.kernel_parameters].concat().join(" ");
         match &self.boot_method {
             BootMethod::Uefi { variable_store } => {
                 if !variable_store.exists() {
