@@ -169,8 +169,10 @@ pub(super) fn locate_module_sources(group: &ComponentGroup) -> Result<PathBuf> {
 /// Creates a Go command that ignores the caller's configuration where it could change the result.
 fn create_go_command() -> Command {
     let mut go = Command::new("go");
-    go.env("GOTOOLCHAIN", "local").env("GOFLAGS", "").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
+    go.env("GOTOOLCHAIN", "local").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
     go.env("GOWORK", "off").env("GOEXPERIMENT", "");
+    // The linker drops debug information (`-w`), so the compiler need not spend an eighth of its time on it.
+    go.env("GOFLAGS", "-gcflags=all=-dwarf=false");
     // The compiler collects its garbage less often, unless it has this much memory already. The result is the same.
     go.env("GOGC", "400").env("GOMEMLIMIT", "3GiB");
     go
