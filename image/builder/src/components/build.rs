@@ -11,6 +11,9 @@ use super::versions::KubernetesVersion;
 use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::{command, find_repository_root, host};
 
+/// The linker drops debug information (`-w`), so the compiler need not spend an eighth of its time on it.
+const COMPILER_FLAGS: &str = "-gcflags=all=-dwarf=false";
+
 /// The parameters for building a group.
 struct BuildPlan<'a> {
     group: &'a ComponentGroup,
@@ -77,7 +80,7 @@ pub(super) fn build_group(
 fn compute_cache_key(plan: &BuildPlan<'_>) -> Result<CacheKey> {
     let go = command::capture_output(create_go_command().args(["env", "GOVERSION"]), "read Go's version")?;
     let mut key = CacheKey::builder("component 1").input("go", go.trim()).input("linker", &plan.linker_flags);
-    key = key.input("tags", plan.group.tags.join(",")).input("modfile", plan.modfile);
+    key = key.input("compiler", COMPILER_FLAGS).input("tags", plan.group.tags.join(",")).input("modfile", plan.modfile);
     for program in plan.group.programs {
         key = key.input(program.name, program.package);
     }
@@ -170,9 +173,7 @@ pub(super) fn locate_module_sources(group: &ComponentGroup) -> Result<PathBuf> {
 fn create_go_command() -> Command {
     let mut go = Command::new("go");
     go.env("GOTOOLCHAIN", "local").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
-    go.env("GOWORK", "off").env("GOEXPERIMENT", "");
-    // The linker drops debug information (`-w`), so the compiler need not spend an eighth of its time on it.
-    go.env("GOFLAGS", "-gcflags=all=-dwarf=false");
+    go.env("GOWORK", "off").env("GOEXPERIMENT", "").env("GOFLAGS", COMPILER_FLAGS);
     // The compiler collects its garbage less often, unless it has this much memory already. The result is the same.
     go.env("GOGC", "400").env("GOMEMLIMIT", "3GiB");
     go
