@@ -107,7 +107,10 @@ impl Backend for Uml {
         let mut process = command.spawn().with_context(|| format!("can't start {}", self.kernel.display()))?;
         let is_worker = spec.kernel_parameters.iter().any(|parameter| parameter == "kubeboot.role=worker");
         let load = if is_worker { Load::Worker } else { Load::ControlPlane };
-        let processor = ReservedProcessor::reserve(get_process_id(&process)?, load)?;
+        let processor = ReservedProcessor::reserve(get_process_id(&process)?, load).inspect_err(|_| {
+            // The first error is the one to report.
+            let _ = process.kill().and_then(|()| process.wait());
+        })?;
         let (stdin, stdout, stderr) = (process.stdin.take(), process.stdout.take(), process.stderr.take());
         let (Some(keyboard), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
             bail!("{} has no pipes for its serial lines", spec.name);
