@@ -1,5 +1,5 @@
 //! The cluster's signed statement about a node key: it belongs to the worker with this name, until this time. A
-//! control plane issues it with the grant, and the worker presents it to admins (`docs/enrolment.md`).
+//! control plane issues it with the grant, and the worker presents it to admins (`docs/internals/enrolment.md`).
 //!
 //! The cluster's identity key signs it directly. A separate signing key, certified by the identity key, would not
 //! be safer, because both would be on the same disks. To verify the chain, an admin would also need the other key's

@@ -1,5 +1,5 @@
 //! Tokens and nodes as the cluster stores them: ConfigMaps that `kubectl` can list and delete
-//! (`docs/enrolment.md`). They hold only the public halves of keys.
+//! (`docs/internals/enrolment.md`). They hold only the public halves of keys.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

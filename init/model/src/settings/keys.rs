@@ -75,7 +75,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "join",
         value_type: ValueType::List,
         expected: "a host name or an address, with or without a port",
-        default: "the control planes that answer on the local network ([discovery.md](discovery.md))",
+        default: "the control planes that answer on the local network ([discovery.md](internals/discovery.md))",
         doc: "Control planes to join through. The port is 7440 where none is given. Not with the role `init`, which joins none.",
         example: "10.0.0.10,cp-2.example",
     },

@@ -17,7 +17,8 @@ use crate::settings::{
     SourcedValue, syntax, validate_inputs,
 };
 
-/// Longest text that is read, in bytes: the limit of the field that carries it (`docs/enrolment.md`, `grant`).
+/// Longest text that is read, in bytes: the limit of the field that carries it (`docs/internals/enrolment.md`,
+/// `grant`).
 pub const MAX_BYTES: usize = 8192;
 /// The format that this release writes and reads.
 const FORMAT: i64 = 1;

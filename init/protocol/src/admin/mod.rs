@@ -1,4 +1,4 @@
-//! What admins can request from a node, and the answers (`docs/admin-api.md`). This module does no I/O.
+//! What admins can request from a node, and the answers (`docs/internals/admin-api.md`). This module does no I/O.
 //!
 //! `enrolment` authenticates the admin; this module takes over after that. One connection carries one request and
 //! its answer, in frames of limited length. Secrets never leave the client: it makes keys and tokens itself, and

@@ -1,5 +1,5 @@
 //! How machines find a cluster's control planes on the local network, and how two clusters with the same seed are
-//! detected (`docs/discovery.md`): messages, encryption, decisions and texts. The sockets are in
+//! detected (`docs/internals/discovery.md`): messages, encryption, decisions and texts. The sockets are in
 //! `kubeboot::host::discovery`.
 //!
 //! An answer proves nothing. The machine verifies the cluster afterwards, during [`crate::enrolment`].

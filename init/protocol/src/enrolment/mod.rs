@@ -1,5 +1,5 @@
 //! How a machine is admitted to the cluster, and how an admin authenticates: the protocol on TCP port 7440
-//! (`docs/enrolment.md`).
+//! (`docs/internals/enrolment.md`).
 //!
 //! This module contains only the protocol: it takes events and returns messages and effects. It does not use the
 //! network, files, the clock or randomness. The caller passes in the TLS exporter, the time, nonces, keys and

@@ -1,4 +1,4 @@
-//! The mesh: the gossip group of all enrolled nodes. `docs/mesh.md` specifies it.
+//! The mesh: the gossip group of all enrolled nodes. `docs/internals/mesh.md` specifies it.
 //!
 //! It is sans-IO: [`Mesh::handle_event`] takes an event and the time, and returns the actions to take. It has no
 //! socket, no clock and no source of randomness. Two meshes with the same seed and the same events behave the

@@ -1,4 +1,4 @@
-//! The eight messages, their encoding and their maximum lengths (table in `docs/enrolment.md`).
+//! The eight messages, their encoding and their maximum lengths (table in `docs/internals/enrolment.md`).
 //!
 //! A message is a version byte, a kind byte and the fields. On the stream its length (32 bits) comes first. Every
 //! message has exactly one encoding: encoding a decoded message gives the same bytes. Signatures rely on that.

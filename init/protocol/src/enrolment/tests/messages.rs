@@ -331,10 +331,10 @@ fn longest_messages_match_documented_sizes() {
         length(Message::Rejection(Rejection::VersionSkew { oldest_api_server: release, newest_api_server: release })),
         max_length::REJECTION
     );
-    let document = include_str!("../../../../../docs/enrolment.md");
+    let document = include_str!("../../../../../docs/internals/enrolment.md");
     for (name, size) in sizes {
         let row = format!("| `{name}` | {size} |");
-        assert!(document.contains(&row), "docs/enrolment.md lacks {row:?}");
+        assert!(document.contains(&row), "docs/internals/enrolment.md lacks {row:?}");
     }
 }
 

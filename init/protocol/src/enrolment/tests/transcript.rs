@@ -24,7 +24,7 @@ const LABELS: [SignatureLabel; 9] = [
 
 #[test]
 fn labels_are_unique_and_end_in_their_only_zero_byte() {
-    let document = include_str!("../../../../../docs/enrolment.md");
+    let document = include_str!("../../../../../docs/internals/enrolment.md");
     for (index, label) in LABELS.iter().enumerate() {
         let zero_positions: Vec<usize> =
             (0..label.bytes().len()).filter(|position| label.bytes()[*position] == 0).collect();
@@ -33,7 +33,7 @@ fn labels_are_unique_and_end_in_their_only_zero_byte() {
         let text = std::str::from_utf8(label.bytes()).unwrap().trim_end_matches('\0');
         let shortened = text.replace("kubeboot enrolment 1 ", "… ").replace("kubeboot enrolment 2 ", "… ");
         let is_documented = [text, &shortened].iter().any(|text| document.contains(&format!("`{text}\\0`")));
-        assert!(is_documented, "docs/enrolment.md lacks {text:?}");
+        assert!(is_documented, "docs/internals/enrolment.md lacks {text:?}");
     }
 }
 
