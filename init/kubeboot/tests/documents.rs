@@ -83,9 +83,9 @@ fn documented_boot_errors_exist_in_the_sources() {
 }
 
 #[test]
-fn readme_says_when_coredns_leaves_a_lost_node() {
+fn features_say_when_coredns_leaves_a_lost_node() {
     let said = format!("leaves one that is silent for {FAILOVER_SECONDS} s");
-    assert!(read_document("../README.md").contains(&said), "expected {said:?}");
+    assert!(read_document("features.md").contains(&said), "expected {said:?}");
 }
 
 /// Returns every file below a folder.

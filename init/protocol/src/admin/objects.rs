@@ -1,6 +1,5 @@
 //! Admins and users as the cluster stores them: ConfigMaps next to those of tokens and nodes
-//! (`docs/internals/admin-api.md`).
-//! They contain only the public halves of keys.
+//! (`docs/internals/admin-api.md`). They contain only the public halves of keys.
 
 use aws_lc_rs::digest;
 use model::certificates::UnixSeconds;

@@ -4,11 +4,7 @@
 //! socket, no clock and no source of randomness. Two meshes with the same seed and the same events behave the
 //! same.
 //!
-//! The failure detector is SWIM with suspicion, implemented here. `foca` was measured and rejected for three
-//! reasons. It looks up the sender of each packet by a linear search through its members (18 µs per packet at
-//! 5,000 members, of a budget of 25 µs per second). It reports neither suspicions nor refutations, so the digests
-//! cannot be kept up to date, and `kubeboot members` could not show who suspects whom. And it puts both
-//! identities into every packet, although the envelope already contains them.
+//! The failure detector is SWIM with suspicion, implemented here. The specification says why it is not `foca`.
 
 pub mod admin_key_set;
 pub mod announcement;
