@@ -5,9 +5,6 @@ use std::io::{self, ErrorKind};
 
 use nix::errno::Errno;
 
-use crate::host::kubernetes::api::ApiError;
-use crate::host::node::execute::{StepError, StepErrorReason};
-use crate::host::node::keys::KeyError;
 use crate::host::process::ProcessError;
 use crate::host::wait::TimeoutError;
 
@@ -17,15 +14,12 @@ pub enum HostError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Api(#[from] ApiError),
-    #[error(transparent)]
     Process(#[from] ProcessError),
     #[error(transparent)]
     Timeout(#[from] TimeoutError),
-    #[error(transparent)]
-    Key(#[from] KeyError),
-    #[error(transparent)]
-    Step(#[from] StepError),
+    /// The error of another module, which has a `From` beside its type.
+    #[error("{error}")]
+    Classified { cause: ErrorCause, error: Box<dyn Error + Send + Sync> },
     /// A control plane rejected this machine, or none could be asked.
     #[error("{}", .0.to_line())]
     Enrolment(Box<model::console_text::ErrorReport>),
@@ -77,13 +71,9 @@ impl HostError {
     pub fn root_cause(&self) -> ErrorCause {
         match self {
             HostError::Context { error, .. } | HostError::Advice { error, .. } => error.root_cause(),
-            HostError::Api(ApiError::Kubeconfig(error)) => error.root_cause(),
             HostError::Several(errors) => errors.last().map_or(ErrorCause::Other, HostError::root_cause),
-            HostError::Io(error)
-            | HostError::Api(ApiError::Unreachable { reason: error, .. })
-            | HostError::Process(ProcessError::Start(_, error))
-            | HostError::Step(StepError { reason: StepErrorReason::File { error, .. }, .. }) => ErrorCause::of(error),
-            HostError::Api(ApiError::ErrorResponse { status: 401 | 403, .. }) => ErrorCause::Refused,
+            HostError::Classified { cause, .. } => *cause,
+            HostError::Io(error) | HostError::Process(ProcessError::Start(_, error)) => ErrorCause::of(error),
             HostError::Timeout(_)
             | HostError::Process(ProcessError::TimedOut(..) | ProcessError::OutputHeldOpen(..)) => ErrorCause::TimedOut,
             _ => ErrorCause::Other,
@@ -112,7 +102,8 @@ impl From<serde_json::Error> for HostError {
 }
 
 impl ErrorCause {
-    fn of(error: &io::Error) -> Self {
+    /// Returns the cause of an error of the operating system.
+    pub fn of(error: &io::Error) -> Self {
         match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ErrorCause::DiskFull,
             ErrorKind::ReadOnlyFilesystem => ErrorCause::DiskReadOnly,

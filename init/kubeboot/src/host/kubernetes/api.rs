@@ -24,7 +24,7 @@ use serde_json::Value;
 use tracing::debug;
 use zeroize::Zeroizing;
 
-use crate::host::error::{Context, HostError};
+use crate::host::error::{Context, ErrorCause, HostError};
 use crate::host::http;
 
 /// The field manager of the objects that kubeboot applies.
@@ -78,6 +78,18 @@ impl ApiError {
             ApiError::ErrorResponse { status, .. } => Some(*status),
             _ => None,
         }
+    }
+}
+
+impl From<ApiError> for HostError {
+    fn from(error: ApiError) -> Self {
+        let cause = match &error {
+            ApiError::Kubeconfig(error) => error.root_cause(),
+            ApiError::Unreachable { reason, .. } => ErrorCause::of(reason),
+            ApiError::ErrorResponse { status: 401 | 403, .. } => ErrorCause::Refused,
+            ApiError::ErrorResponse { .. } => ErrorCause::Other,
+        };
+        HostError::Classified { cause, error: Box::new(error) }
     }
 }
 

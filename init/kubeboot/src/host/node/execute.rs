@@ -17,6 +17,7 @@ use protocol::mesh::disk_format;
 use zeroize::Zeroizing;
 
 use crate::host::enrolment_client::EnrolmentResult;
+use crate::host::error::{ErrorCause, HostError};
 use crate::host::files::directory_removal;
 use crate::host::files::file_batch::FileBatch;
 use crate::host::mesh::disk;
@@ -51,6 +52,16 @@ pub enum StepErrorReason {
     /// Something that an earlier step should have created is missing or invalid.
     #[error("{0}")]
     State(String),
+}
+
+impl From<StepError> for HostError {
+    fn from(error: StepError) -> Self {
+        let cause = match &error.reason {
+            StepErrorReason::File { error, .. } => ErrorCause::of(error),
+            StepErrorReason::Key(_) | StepErrorReason::State(_) => ErrorCause::Other,
+        };
+        HostError::Classified { cause, error: Box::new(error) }
+    }
 }
 
 /// Executes plans. Holds what steps need besides the plan.

@@ -15,6 +15,7 @@ use rcgen::{
 };
 use zeroize::Zeroizing;
 
+use crate::host::error::HostError;
 use crate::host::random;
 
 /// A key or certificate could not be generated or read.
@@ -23,6 +24,12 @@ use crate::host::random;
 pub struct KeyError {
     operation: String,
     reason: String,
+}
+
+impl From<KeyError> for HostError {
+    fn from(error: KeyError) -> Self {
+        HostError::unexpected(error)
+    }
 }
 
 fn to_key_error(operation: &str) -> impl Fn(rcgen::Error) -> KeyError {
