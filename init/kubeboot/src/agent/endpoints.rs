@@ -9,9 +9,8 @@ use tracing::{info, warn};
 use crate::agent::schedule::AgentTask;
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::ApiError;
+use crate::host::kubernetes::api::{ApiError, fetch_api_servers};
 use crate::host::kubernetes::etcd::{self, MembershipReply};
-use crate::host::kubernetes::reconcile;
 use crate::host::mesh::controller::MeshController;
 use crate::host::node::renewal;
 use crate::host::{clock, files};
@@ -21,7 +20,7 @@ const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API 
 
 impl Agent<'_> {
     pub(super) fn update_endpoints(&mut self) -> Result<(), HostError> {
-        let answer = reconcile::fetch_api_servers(&self.api());
+        let answer = fetch_api_servers(&self.api());
         match &answer {
             Err(ApiError::Unreachable { .. }) => self.look_up_endpoints(),
             _ => self.api_silent_since = None,
@@ -113,7 +112,7 @@ impl Agent<'_> {
     /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.
     pub(super) fn publish_mesh_records(&mut self) -> Result<bool, HostError> {
         let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
-        let servers = reconcile::fetch_api_servers(&self.api());
+        let servers = fetch_api_servers(&self.api());
         if let Some(mesh) = &mut self.mesh {
             // Removals are published even without the API servers.
             mesh.publish_records(servers.as_ref().ok().and_then(Option::as_ref), &*enrolment.config_maps())?;

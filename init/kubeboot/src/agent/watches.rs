@@ -13,7 +13,8 @@ use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::info;
 
 use crate::agent::schedule::AgentTask;
-use crate::host::enrolment::store::{CONFIG_MAPS_PATH, RenewableApiClient};
+use crate::host::kubernetes::api::RenewableApiClient;
+use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
 use crate::host::kubernetes::api::watch::WatchTarget;
 use crate::host::{runtime, supervise, wait};
 

@@ -17,8 +17,9 @@ use protocol::admin::{key_line, objects};
 use serde::Serialize;
 use tracing::{error, warn};
 
-use crate::host::enrolment::store::{EnrolmentStore, RenewableApiClient};
+use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
+use crate::host::kubernetes::api::RenewableApiClient;
 use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;

@@ -14,8 +14,8 @@ use tracing::warn;
 use crate::host::admin::admin_cache;
 use crate::host::admin::store::AccountStore;
 use crate::host::clock;
-use crate::host::enrolment::store::ConfigMapApi;
 use crate::host::error::HostError;
+use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::MeshStatusReader;
 use crate::host::root::SystemRoot;
 

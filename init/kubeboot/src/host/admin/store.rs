@@ -13,9 +13,9 @@ use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use serde_json::Value;
 use tracing::warn;
 
-use crate::host::enrolment::store::{ConfigMapApi, RenewableApiClient};
 use crate::host::error::HostError;
-use crate::host::kubernetes::reconcile;
+use crate::host::kubernetes::api::config_maps::ConfigMapApi;
+use crate::host::kubernetes::api::{RenewableApiClient, fetch_api_servers};
 
 /// Maximum number of attempts to change an object while others change it too.
 const MAX_ATTEMPTS: usize = 8;
@@ -64,7 +64,7 @@ impl ClusterApi for RenewableApiClient {
     }
 
     fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
-        match reconcile::fetch_api_servers(&self.api()) {
+        match fetch_api_servers(&self.api()) {
             Ok(record) => Ok(record.map(|record| record.servers).unwrap_or_default()),
             // An API server that has just started has not published its address yet.
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),

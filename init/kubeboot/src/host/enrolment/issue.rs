@@ -19,8 +19,7 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::ApiClient;
-use crate::host::kubernetes::reconcile;
+use crate::host::kubernetes::api::{ApiClient, fetch_api_servers};
 use crate::host::mesh::disk;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::{self, CertificateSigner};
@@ -113,7 +112,7 @@ fn read_secret(root: &SystemRoot, key: SharedKey) -> Result<HeldKey, HostError> 
 /// Lists the API servers from the cluster's own record, or only this machine's if there is none.
 fn list_api_servers(this_node: &ThisNode, api: &ApiClient) -> Vec<SocketAddr> {
     let own = SocketAddr::new(this_node.node.address, API_PORT);
-    match reconcile::fetch_api_servers(api) {
+    match fetch_api_servers(api) {
         Ok(Some(record)) => record.servers,
         Ok(None) => vec![own],
         Err(error) => {

@@ -11,11 +11,10 @@ use model::token::{NodeRole, Seed};
 use serde_json::{Value, json};
 
 use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::real;
 use crate::host::enrolment_client::*;
-use crate::host::kubernetes::api::ApiClient;
 use crate::host::kubernetes::api::watch::WatchTarget;
+use crate::host::kubernetes::api::{ApiClient, RenewableApiClient, fetch_api_servers};
 use crate::host::kubernetes::reconcile;
 use crate::host::node::joined_node_files;
 
@@ -142,7 +141,7 @@ fn worker_joins_and_has_only_the_permissions_of_its_agent() {
     assert_eq!(api.get_text("/readyz").unwrap().0, 200);
     let servers = ["10.0.0.11:6443", "10.0.0.12:6443"].map(|address| address.parse().unwrap());
     let api_servers = wait::wait_until("the permission", Duration::from_secs(20), Duration::from_millis(200), || {
-        reconcile::fetch_api_servers(&api).map_err(|error| error.to_string())
+        fetch_api_servers(&api).map_err(|error| error.to_string())
     });
     assert_eq!(api_servers.unwrap(), Some(ApiEndpoints::new(servers)));
     assert!(api.watch(&WatchTarget::api_servers(), || ControlFlow::Break(())).unwrap().is_break());

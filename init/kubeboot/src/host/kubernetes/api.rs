@@ -3,16 +3,18 @@
 //! kubeboot makes few kinds of requests, so it needs no generated types: a manifest is data, and server-side apply
 //! accepts it as it is (Kubernetes API conventions; KEP-555).
 
+pub mod config_maps;
 pub mod watch;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use base64::Engine;
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
+use model::plan::record::ApiEndpoints;
 use reqwest::Method;
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
@@ -40,6 +42,8 @@ const MAX_IDLE_CONNECTIONS: usize = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Largest response that is read, in bytes.
 const MAX_RESPONSE_SIZE: u64 = 32 << 20;
+/// The EndpointSlice in which the API servers publish their addresses. Workers may read it.
+const API_SERVERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +103,26 @@ pub struct ApiClient {
     server: String,
     /// `apiVersion` → kind → resource. Requested from the server once.
     resources: Mutex<BTreeMap<String, BTreeMap<String, ApiResource>>>,
+}
+
+/// An API client that can be replaced while it is in use, because its certificate is renewed.
+pub struct RenewableApiClient(RwLock<Arc<ApiClient>>);
+
+impl RenewableApiClient {
+    /// Uses this API client.
+    pub fn new(api: Arc<ApiClient>) -> Self {
+        RenewableApiClient(RwLock::new(api))
+    }
+
+    /// Replaces the API client after its certificate was renewed.
+    pub fn set_api(&self, api: Arc<ApiClient>) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = api;
+    }
+
+    /// Returns the current API client.
+    pub fn api(&self) -> Arc<ApiClient> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
 }
 
 /// The resource that serves objects of a kind.
@@ -502,6 +526,14 @@ fn read_inline_or_file(
         (None, Some(path)) => std::fs::read(path).map(Zeroizing::new).context(format!("{what} {path}")),
         (None, None) => Err(HostError::unexpected(format!("expected {what} or {what}-data, found neither"))),
     }
+}
+
+/// Returns the addresses of the cluster's API servers, or none if the EndpointSlice has no usable address.
+///
+/// # Errors
+/// The request fails.
+pub fn fetch_api_servers(api: &ApiClient) -> Result<Option<ApiEndpoints>, ApiError> {
+    api.get(API_SERVERS_PATH).map(|slice| ApiEndpoints::from_endpoint_slice(&slice))
 }
 
 #[cfg(test)]

@@ -7,15 +7,12 @@ use model::kubernetes::addons::{
     self, AddOn, admission, certificate_requests, inventory, node_networks, removed_nodes,
 };
 use model::kubernetes::network;
-use model::plan::record::ApiEndpoints;
 use serde_json::{Value, json};
 
-use crate::host::enrolment::store::CONFIG_MAPS_PATH;
+use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
 use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::systemd;
 
-/// The EndpointSlice in which the API servers publish their addresses. Workers may read it.
-const API_SERVERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
 /// Leases of the control plane's components. Each one names the current leader.
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// Maximum number of attempts to update an object that others change at the same time.
@@ -226,14 +223,6 @@ pub fn check_node_ready(api: &ApiClient, node: &str, boot_id: &str) -> Result<Re
     })
 }
 
-/// Returns the addresses of the cluster's API servers, or none if the EndpointSlice has no usable address.
-///
-/// # Errors
-/// The request fails.
-pub fn fetch_api_servers(api: &ApiClient) -> Result<Option<ApiEndpoints>, ApiError> {
-    api.get(API_SERVERS_PATH).map(|slice| ApiEndpoints::from_endpoint_slice(&slice))
-}
-
 /// Deletes the leader leases that this node's controller-manager and scheduler hold. The holder's name is `NODE_UUID`
 /// (client-go's leader election). Call this only while neither of them runs on this node.
 ///
@@ -256,7 +245,10 @@ mod real;
 
 #[cfg(test)]
 mod tests {
+    use model::plan::record::ApiEndpoints;
+
     use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
+    use crate::host::kubernetes::api::fetch_api_servers;
     use crate::host::kubernetes::reconcile::*;
 
     fn make_config_map_addon(names: &[&str]) -> AddOn {
@@ -460,10 +452,8 @@ mod tests {
         let servers = ["10.0.0.11:6443", "10.0.0.12:6443"].map(|address| address.parse().unwrap());
         assert_eq!(fetch_api_servers(&api).unwrap(), Some(ApiEndpoints::new(servers)));
         assert_eq!(fetch_api_servers(&api).unwrap(), None);
-        assert_eq!(
-            extract_methods_and_paths(server.join().unwrap()),
-            [format!("GET {API_SERVERS_PATH}"), format!("GET {API_SERVERS_PATH}")]
-        );
+        let request = "GET /apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
+        assert_eq!(extract_methods_and_paths(server.join().unwrap()), [request, request]);
     }
 
     #[test]

@@ -13,8 +13,8 @@ use protocol::mesh::PORT;
 use protocol::mesh::gossip_key_refresh::{GossipKeyRefresh, is_isolated};
 use tracing::info;
 
-use crate::host::enrolment::store::ConfigMapApi;
 use crate::host::error::HostError;
+use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::publisher::RecordPublisher;
 use crate::host::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, disk, start_mesh};
 use crate::host::node::ThisNode;

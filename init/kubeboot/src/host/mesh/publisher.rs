@@ -14,8 +14,8 @@ use protocol::mesh::{AdminKeySet, NodeId};
 use tracing::info;
 
 use crate::host::clock;
-use crate::host::enrolment::store::ConfigMapApi;
 use crate::host::error::HostError;
+use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::{MeshCommand, MeshHandle};
 
 /// Publishes the cluster's facts in the mesh. Its state lasts from one round to the next.

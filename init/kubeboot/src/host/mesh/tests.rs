@@ -19,8 +19,8 @@ use protocol::mesh::{MeshKey, NodeId};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::host::enrolment::store::ConfigMapApi as _;
 use crate::host::enrolment::tests::InMemoryConfigMaps;
+use crate::host::kubernetes::api::config_maps::ConfigMapApi as _;
 use crate::host::log::capture_log;
 use crate::host::mesh::publisher::RecordPublisher;
 use crate::host::mesh::*;

@@ -11,9 +11,8 @@ use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, U
 
 use crate::host::admin::tests::*;
 use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::join_machine;
-use crate::host::kubernetes::api::ApiClient;
+use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::node::keys;
 
 /// The addresses of the cluster's control planes, and what their clients need.

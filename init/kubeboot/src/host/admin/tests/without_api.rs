@@ -8,8 +8,8 @@ use protocol::enrolment::message::Rejection;
 
 use crate::host::admin::tests::*;
 use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::join_machine;
+use crate::host::kubernetes::api::RenewableApiClient;
 
 /// Restarts the agent while the API does not answer.
 fn restart_agent_without_api(cluster: &TestCluster) -> ControlPlaneAdmin {

@@ -36,9 +36,10 @@ use rustls::{ClientConnection, Connection};
 use zeroize::Zeroizing;
 
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
-use crate::host::enrolment::store::{ConfigMapApi, EnrolmentStore};
+use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::enrolment::{server, tls};
 use crate::host::error::HostError;
+use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::log::capture_log;
 use crate::host::{clock, random, wait};
 

@@ -10,9 +10,8 @@ use model::settings::pinned::PinnedSettings;
 use model::{kubernetes, paths};
 
 use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::*;
-use crate::host::kubernetes::api::ApiClient;
+use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::node::ThisNode;
 use crate::host::node::node_files::{execute_steps, observe_node_files};
 use crate::host::root::SystemRoot;

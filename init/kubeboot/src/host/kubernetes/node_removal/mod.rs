@@ -20,9 +20,9 @@ use model::token::NodeRole;
 use serde_json::json;
 
 use crate::host::admin::output::AbortError;
-use crate::host::enrolment::store::{EnrolmentStore, RenewableApiClient};
+use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::{ApiClient, ApiError};
+use crate::host::kubernetes::api::{ApiClient, ApiError, RenewableApiClient, fetch_api_servers};
 use crate::host::kubernetes::{etcd, reconcile};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
@@ -120,7 +120,7 @@ impl ClusterNodeRemoval {
 
     /// Creates a client for every API server, because each reads the admission policies by itself.
     fn api_server_clients(&self) -> Result<Vec<ApiClient>, ApiError> {
-        let known = match reconcile::fetch_api_servers(&self.api) {
+        let known = match fetch_api_servers(&self.api) {
             Ok(endpoints) => endpoints.map(|record| record.servers).unwrap_or_default(),
             // An API server that has just started has not published its address yet.
             Err(error) if error.status() == Some(404) => Vec::new(),

@@ -13,10 +13,9 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::chroot;
 use serde_json::{Value, json};
 
-use crate::host::enrolment::store::RenewableApiClient;
 use crate::host::enrolment::tests::agent::{network, *};
 use crate::host::enrolment::tests::real::{self, TestProcess};
-use crate::host::kubernetes::api::ApiClient;
+use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::kubernetes::health_checks;
 use crate::host::node::ThisNode;
 use crate::host::node::{node_files, renewal};

@@ -1,0 +1,133 @@
+//! The ConfigMaps in which kubeboot keeps the cluster's records.
+
+use model::cluster_records::objects::NAMESPACE;
+use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
+use serde_json::{Value, json};
+
+use crate::host::error::HostError;
+use crate::host::kubernetes::api::{ApiError, RenewableApiClient};
+
+/// API path of the ConfigMaps.
+pub const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps";
+
+fn build_config_map_path(name: &str) -> String {
+    format!("{CONFIG_MAPS_PATH}/{name}")
+}
+
+/// Access to the ConfigMaps that hold tokens and nodes, one object at a time.
+pub trait ConfigMapApi: Send + Sync {
+    /// Sends a request.
+    ///
+    /// # Errors
+    /// The request failed.
+    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError>;
+}
+
+impl RenewableApiClient {
+    /// Creates the namespace if there is none. It is never applied as an add-on: removing an add-on deletes its
+    /// objects, and with this namespace every node and token.
+    ///
+    /// # Errors
+    /// The request failed.
+    pub fn ensure_namespace(&self) -> Result<(), ApiError> {
+        let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
+        if self.api().get_optional(&format!("/api/v1/namespaces/{NAMESPACE}"))?.is_none() {
+            match self.api().post("/api/v1/namespaces", &namespace) {
+                Err(error) if error.status() != Some(409) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ConfigMapApi for RenewableApiClient {
+    fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError> {
+        let api = self.api();
+        let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let result = match request {
+            ApiRequest::Get(name) => {
+                return api
+                    .get_optional(&build_config_map_path(name))
+                    .map(ApiResponse::Object)
+                    .map_err(HostError::from);
+            }
+            ApiRequest::ListByLabel(label, value) => {
+                let selector = format!("{}%3D{value}", label.replace('/', "%2F"));
+                let list = api.get(&format!("{CONFIG_MAPS_PATH}?labelSelector={selector}"));
+                let list = list?;
+                return Ok(ApiResponse::List(list.get("items").and_then(Value::as_array).cloned().unwrap_or_default()));
+            }
+            ApiRequest::Create(object) => api.post(CONFIG_MAPS_PATH, object),
+            ApiRequest::Update(object) => api.put(&build_config_map_path(&name(object)), object),
+            ApiRequest::Delete { name, resource_version } => {
+                api.delete_version(&build_config_map_path(name), resource_version)
+            }
+        };
+        match result {
+            Ok(object) => Ok(ApiResponse::Changed(object)),
+            Err(error) if error.status() == Some(409) => Ok(ApiResponse::Conflict),
+            Err(error) if error.status() == Some(404) && !matches!(request, ApiRequest::Create(_)) => {
+                Ok(ApiResponse::Conflict)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use model::cluster_records::objects;
+
+    use crate::host::kubernetes::api::config_maps::*;
+    use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
+
+    #[test]
+    fn requests_match_snapshot_and_failed_changes_are_conflicts() {
+        let authority = create_authority();
+        let object = json!({"metadata": {"name": "token-00", "resourceVersion": "7"}});
+        let error_body = || json!({"message": "no"});
+        let script = vec![
+            (200, object.clone()),
+            (404, error_body()),
+            (200, json!({"items": [object]})),
+            (201, object.clone()),
+            (409, error_body()),
+            (200, object.clone()),
+            (409, error_body()),
+            (404, error_body()),
+            (200, json!({"status": "Success"})),
+            (409, error_body()),
+            (404, error_body()),
+            (403, error_body()),
+        ];
+        let (address, server) = start_server(&authority, script);
+        let client = RenewableApiClient::new(Arc::new(create_client(&authority, &address)));
+        let send = |request: ApiRequest| client.send_request(&request);
+        let delete = || ApiRequest::Delete { name: "token-00".into(), resource_version: "7".into() };
+        let changed = Ok(ApiResponse::Changed(object.clone()));
+        let (get, create, update) = (
+            ApiRequest::Get("token-00".into()),
+            ApiRequest::Create(object.clone()),
+            ApiRequest::Update(object.clone()),
+        );
+        assert_eq!(send(get.clone()), Ok(ApiResponse::Object(Some(object.clone()))));
+        assert_eq!(send(get), Ok(ApiResponse::Object(None)));
+        assert_eq!(
+            send(ApiRequest::ListByLabel(objects::NODE_KEY_LABEL, "ab".into())),
+            Ok(ApiResponse::List(vec![object]))
+        );
+        assert_eq!(send(create.clone()), changed);
+        assert_eq!(send(create.clone()), Ok(ApiResponse::Conflict));
+        assert_eq!(send(update.clone()), changed);
+        assert_eq!([send(update.clone()), send(update)], [Ok(ApiResponse::Conflict), Ok(ApiResponse::Conflict)]);
+        assert!(matches!(send(delete()), Ok(ApiResponse::Changed(_))));
+        assert_eq!([send(delete()), send(delete())], [Ok(ApiResponse::Conflict), Ok(ApiResponse::Conflict)]);
+        assert!(send(create).unwrap_err().to_string().contains("403"));
+        let requests = server.join().unwrap();
+        let distinct: Vec<&str> = [0, 2, 3, 5, 8].map(|index: usize| requests[index].as_str()).into();
+        insta::assert_snapshot!(distinct.join("\n"));
+    }
+}
