@@ -10,7 +10,7 @@ use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
-use protocol::admin::{AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest, RequestError};
 use protocol::mesh::view::MeshView;
 use serde::de::DeserializeOwned;
 
@@ -19,7 +19,7 @@ use crate::cli::output::build_error;
 use crate::host::admin::client::{AdminClient, AdminConnection};
 use crate::host::admin::control_plane::ControlPlaneAdmin;
 use crate::host::admin::known_clusters;
-use crate::host::admin::output::{AbortError, AnswerSink, AnswerWriter, Programs, SanitizedSink};
+use crate::host::admin::output::{AnswerSink, AnswerWriter, Programs, SanitizedSink};
 use crate::host::admin::service::{AdminService as _, MachineAdmin};
 use crate::host::admin::ssh_identity::SshKeySources;
 use crate::host::environment::read_variable;

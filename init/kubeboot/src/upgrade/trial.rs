@@ -10,9 +10,9 @@ use model::upgrade::checks::find_failures;
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome};
+use protocol::admin::AbortError;
 use tracing::warn;
 
-use crate::host::admin::output::AbortError;
 use crate::host::cluster_upgrade::store::is_lease_lost;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, snapshots};

@@ -38,6 +38,21 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How many admin requests a node handles at the same time.
 pub const MAX_CONCURRENT_REQUESTS: usize = 16;
 
+/// Why an answer ends early.
+#[derive(Debug)]
+pub enum AbortError {
+    /// The request failed.
+    Failed(RequestError),
+    /// Nobody receives the answer any more.
+    OutputClosed,
+}
+
+impl From<RequestError> for AbortError {
+    fn from(error: RequestError) -> Self {
+        AbortError::Failed(error)
+    }
+}
+
 #[cfg(any(test, feature = "sample"))]
 pub mod sample;
 #[cfg(test)]

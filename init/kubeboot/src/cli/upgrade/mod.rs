@@ -17,7 +17,7 @@ use model::upgrade::source::ReleaseSource;
 use model::upgrade::status::{ReleaseStatus, suggest_fix};
 use model::upgrade::trial::compute_trial_limit;
 use protocol::admin::maintenance::{MaintenanceRequest, UpgradeMessage};
-use protocol::admin::{AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde_json::json;
 
 use crate::boot::CommandError;
@@ -25,7 +25,7 @@ use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;
 use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::admin::output::{AbortError, AnswerSink, LineSink};
+use crate::host::admin::output::{AnswerSink, LineSink};
 use crate::host::upgrade::staging::{RangeReader, open_regular_file};
 use crate::host::{clock, wait};
 

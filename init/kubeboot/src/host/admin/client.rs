@@ -13,14 +13,14 @@ use protocol::admin::exchange::{ClientEvent, ClientExchange, ClientStep};
 use protocol::admin::known_clusters::{ExpectedCluster, format_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::worker_rejection::reject_on_worker;
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AdminRequest, FRAME_TIMEOUT, RequestError};
+use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, AdminRequest, FRAME_TIMEOUT, RequestError};
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep, VerifiedNode};
 use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::message::{ConnectionPurpose, Rejection};
 
 use crate::host::admin::known_clusters;
-use crate::host::admin::output::{AbortError, AnswerSink};
+use crate::host::admin::output::AnswerSink;
 use crate::host::admin::ssh_identity::{SshIdentity, SshKeySources};
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;

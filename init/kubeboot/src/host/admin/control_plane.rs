@@ -15,12 +15,12 @@ use model::token::NodeRole;
 use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
 use protocol::admin::objects::{AdminListEntry, FROM_SETTINGS, UserObject, list_admins, list_users};
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserSpec, format_binding_name};
-use protocol::admin::{AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde_json::{Value, json};
 use tracing::info;
 
 use crate::host::admin::maintenance;
-use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
+use crate::host::admin::output::{self, AnswerSink, Programs};
 use crate::host::admin::recorded_admins::RecordedAdmins;
 use crate::host::admin::removal;
 use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};

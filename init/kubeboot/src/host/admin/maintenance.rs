@@ -9,10 +9,10 @@ use model::exit::Exit;
 use model::paths;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
-use protocol::admin::{KEEPALIVE_INTERVAL, RequestError};
+use protocol::admin::{AbortError, KEEPALIVE_INTERVAL, RequestError};
 use serde_json::json;
 
-use crate::host::admin::output::{AbortError, AnswerSink, write_json};
+use crate::host::admin::output::{AnswerSink, write_json};
 use crate::host::admin::service::Caller;
 use crate::host::admin::upgrade;
 use crate::host::cluster_upgrade::store;

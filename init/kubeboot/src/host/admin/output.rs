@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use model::exit::Exit;
 use protocol::admin::redact::Redactor;
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, KEEPALIVE_INTERVAL, RequestError};
+use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, KEEPALIVE_INTERVAL, RequestError};
 use serde::Serialize;
 
 use crate::host::{files, systemd};
@@ -34,21 +34,6 @@ pub trait AnswerSink {
     /// Reads a part of the file that the sender of the request offers.
     fn read_upload(&mut self, _offset: u64, _buffer: &mut [u8]) -> io::Result<()> {
         Err(io::Error::other("the request offers no file"))
-    }
-}
-
-/// Why an answer ends early.
-#[derive(Debug)]
-pub enum AbortError {
-    /// The request failed.
-    Failed(RequestError),
-    /// Nobody receives the answer any more.
-    OutputClosed,
-}
-
-impl From<RequestError> for AbortError {
-    fn from(error: RequestError) -> Self {
-        AbortError::Failed(error)
     }
 }
 

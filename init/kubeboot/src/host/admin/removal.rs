@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use model::exit::Exit;
 use model::node_removal::{RemovalProgress, RemovalStep, plan_removal};
-use protocol::admin::RequestError;
+use protocol::admin::{AbortError, RequestError};
 
-use crate::host::admin::output::{AbortError, AnswerSink};
+use crate::host::admin::output::AnswerSink;
 use crate::host::kubernetes::node_removal::{NodeRemoval, RemovalStepError};
 
 /// Removes a node. Its pods have `drain_timeout` to move to other nodes; with `None` they end with the node. The client

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use model::certificates::UnixSeconds;
 use model::exit::Exit;
-use protocol::admin::{AdminRequest, MAX_CONCURRENT_REQUESTS, RequestError};
+use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS, RequestError};
 
-use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
+use crate::host::admin::output::{self, AnswerSink, Programs};
 use crate::host::admin::store::ClusterApi;
 use crate::host::admin::support_bundle;
 use crate::host::error::HostError;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use model::exit::Exit;
 use protocol::admin::frame::{Frame, RequestError, max_length};
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, exchange};
+use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, exchange};
 use tracing::info;
 
-use crate::host::admin::output::{AbortError, AnswerSink};
+use crate::host::admin::output::AnswerSink;
 use crate::host::admin::service::{AdminService, Caller};
 use crate::host::clock;
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};

@@ -8,11 +8,11 @@ use flate2::write::GzEncoder;
 use model::certificates::UnixSeconds;
 use model::exit::Exit;
 use model::paths;
-use protocol::admin::RequestError;
 use protocol::admin::redact::Redactor;
+use protocol::admin::{AbortError, RequestError};
 use serde_json::{Value, json};
 
-use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
+use crate::host::admin::output::{self, AnswerSink, Programs};
 use crate::host::admin::store::ClusterApi;
 use crate::host::root::SystemRoot;
 use crate::host::{files, process};

@@ -17,12 +17,12 @@ use model::upgrade::plan::{UpgradeFacts, plan_upgrade};
 use model::upgrade::rules::Refusal;
 use model::upgrade::source::ReleaseSource;
 use model::upgrade::{UpgradeOptions, choose_rollback};
-use protocol::admin::RequestError;
 use protocol::admin::maintenance::UpgradeMessage;
+use protocol::admin::{AbortError, RequestError};
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 
 use crate::host::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refuse, run_with_keepalives};
-use crate::host::admin::output::{AbortError, AnswerSink, write_json};
+use crate::host::admin::output::{AnswerSink, write_json};
 use crate::host::admin::service::Caller;
 use crate::host::clock;
 use crate::host::cluster_upgrade::rollout::RolloutRequest;

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use model::certificates::UnixSeconds;
-use protocol::admin::AdminRequest;
 use protocol::admin::worker_rejection::reject_on_worker;
+use protocol::admin::{AbortError, AdminRequest};
 
 use crate::host::admin::maintenance;
-use crate::host::admin::output::{self, AbortError, AnswerSink, Programs};
+use crate::host::admin::output::{self, AnswerSink, Programs};
 use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
 use crate::host::enrolment_client;
 use crate::host::error::HostError;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use model::paths;
+use protocol::admin::AbortError;
 use serde_json::{Value, json};
 
-use crate::host::admin::output::AbortError;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::kubernetes::node_removal::draining::{ApiNodePods, drain_node};

@@ -19,7 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use model::paths;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::sample::{private_key, public_line};
-use protocol::admin::{AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest, RequestError};
 use protocol::enrolment::ServerKeys;
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use protocol::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy};
@@ -31,7 +31,7 @@ use tempfile::TempDir;
 
 use crate::host::admin::client::{AdminClient, AdminConnection};
 use crate::host::admin::control_plane::ControlPlaneAdmin;
-use crate::host::admin::output::{AbortError, Programs};
+use crate::host::admin::output::Programs;
 use crate::host::admin::service::{AdminService, Caller};
 use crate::host::admin::ssh_identity::SshKeySources;
 use crate::host::admin::store::ClusterApi;

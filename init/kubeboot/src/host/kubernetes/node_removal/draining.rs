@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use model::node_removal::{Pod, build_eviction, select_pods_to_evict};
+use protocol::admin::AbortError;
 
-use crate::host::admin::output::AbortError;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::ApiClient;
 use crate::host::kubernetes::node_removal::RemovalStepError;

@@ -17,9 +17,9 @@ use model::health::parse_node;
 use model::kubernetes::addons::removed_nodes;
 use model::node_removal::{RemovalFacts, RemovalStep};
 use model::token::NodeRole;
+use protocol::admin::AbortError;
 use serde_json::json;
 
-use crate::host::admin::output::AbortError;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::{ApiClient, ApiError, RenewableApiClient, fetch_api_servers};
