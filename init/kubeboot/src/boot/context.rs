@@ -26,10 +26,9 @@ use crate::boot::download_remote_files;
 use crate::boot::reporter::{BootReporter, CommandError};
 use crate::host::admin::admin_cache;
 use crate::host::error::HostError;
-use crate::host::kubernetes::etcd;
 use crate::host::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::host::machine::sources;
-use crate::host::node::{joined_node_files, node_files, read_active_release};
+use crate::host::node::{joined_node_files, node_files, read_active_release, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::wait::TimeoutError;
 use crate::host::{clock, files, systemd};
@@ -330,7 +329,7 @@ impl BootContext {
             settings: self.settings(),
             node: self.node(),
             cluster_id,
-            membership: etcd::read_membership(root)?,
+            membership: read_membership(root)?,
             mtu: self.mtu,
             has_host_ca_certs: node_files::has_host_ca_certs(root),
             emulated_version: release.and_then(|release| release.emulated_version),

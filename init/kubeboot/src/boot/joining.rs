@@ -16,12 +16,11 @@ use protocol::enrolment::join_handshake::Credential;
 use crate::boot::context::JoinedNode;
 use crate::boot::reporter::{BootReporter, CommandError};
 use crate::boot::{build_setup_error, read_cluster_record};
-use crate::host::enrolment_client::{
-    EnrolmentClient, EnrolmentResult, describe_servers, list_known_servers, parse_servers,
-};
+use crate::host::enrolment_client::{EnrolmentClient, describe_servers, list_known_servers, parse_servers};
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd;
 use crate::host::kubernetes::etcd::{EtcdJoinError, MembershipReply};
+use crate::host::node::execute::EnrolmentResult;
 use crate::host::node::joined_node_files;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, node, systemd};

@@ -3,6 +3,7 @@
 pub mod execute;
 pub mod joined_node_files;
 pub mod keys;
+pub mod mesh_key;
 pub mod node_files;
 pub mod observe;
 pub mod renewal;
@@ -22,7 +23,6 @@ use serde::de::DeserializeOwned;
 use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::kubernetes::api::{ApiClient, ApiError};
-use crate::host::kubernetes::etcd;
 use crate::host::root::SystemRoot;
 
 /// The kubeconfig of the administrator whom RBAC can't lock out. It works from bootstrap on, before any role
@@ -66,7 +66,7 @@ impl ThisNode {
                 .map_err(|reason| describe_damage(paths::NODE_IDENTITY, &reason))?,
             cluster: ClusterRecord::parse(&read_required_file(root, paths::CLUSTER_RECORD)?)
                 .map_err(|reason| describe_damage(paths::CLUSTER_RECORD, &reason))?,
-            etcd_membership: etcd::read_membership(root)?,
+            etcd_membership: read_membership(root)?,
             release: read_active_release(root)?,
         })
     }
@@ -146,6 +146,21 @@ pub fn find_damaged_record(root: &SystemRoot) -> Option<String> {
 /// The file is missing or damaged.
 pub fn read_active_release(root: &SystemRoot) -> Result<ActiveRelease, HostError> {
     read_json(root, paths::ACTIVE_RELEASE)
+}
+
+/// Reads the etcd membership of a control plane that joined. Returns `None` on the founder, and before the
+/// machine is a member.
+///
+/// # Errors
+/// The file can't be read, or is damaged.
+pub fn read_membership(root: &SystemRoot) -> Result<Option<Membership>, HostError> {
+    let bytes = files::read_optional(&root.path(paths::ETCD_MEMBERSHIP));
+    let bytes = bytes.context(format!("read {}", paths::ETCD_MEMBERSHIP))?;
+    bytes
+        .map(|bytes| Membership::parse(&bytes))
+        .transpose()
+        .map_err(HostError::unexpected)
+        .context(format!("{} is damaged", paths::ETCD_MEMBERSHIP))
 }
 
 fn read_json<T: DeserializeOwned>(root: &SystemRoot, path: &str) -> Result<T, HostError> {

@@ -20,9 +20,8 @@ use zeroize::Zeroizing;
 
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::{ApiClient, fetch_api_servers};
-use crate::host::mesh::disk;
-use crate::host::node::ThisNode;
 use crate::host::node::keys::{self, CertificateSigner};
+use crate::host::node::{ThisNode, mesh_key};
 use crate::host::root::SystemRoot;
 use crate::host::{files, random};
 
@@ -50,7 +49,7 @@ pub fn build_grant(
     };
     Ok(Grant {
         role: node.role,
-        mesh_key: disk::read_mesh_key(root)?,
+        mesh_key: mesh_key::read_mesh_key(root)?,
         endpoints: list_api_servers(this_node, api),
         settings: shared::render_toml(&this_node.settings),
         authorities: authorities.iter().map(read_certificate).collect::<Result<_, HostError>>()?,
@@ -130,7 +129,7 @@ pub fn ensure_mesh_key(root: &SystemRoot) -> Result<(), HostError> {
     if files::exists(&root.path(paths::MESH_KEY)) {
         return Ok(());
     }
-    disk::write_mesh_key(root, &MeshKey::new(FIRST_EPOCH, Zeroizing::new(random::generate_bytes())))
+    mesh_key::write_mesh_key(root, &MeshKey::new(FIRST_EPOCH, Zeroizing::new(random::generate_bytes())))
 }
 
 /// Returns this machine's node key, and creates it if there is none.

@@ -12,7 +12,7 @@ use model::hex::decode_hex;
 use model::paths;
 use model::plan::record::{ApiEndpoints, NodeIdentity};
 use model::release::ReleaseVersion;
-use model::settings::pinned::{PinnedSettings, SettingDifference};
+use model::settings::pinned::PinnedSettings;
 use model::settings::shared;
 use protocol::discovery::{DiscoveredControlPlanes, DiscoveryKey, console_text as discovery_text};
 use protocol::enrolment::handshake_error::HandshakeError;
@@ -30,6 +30,7 @@ use crate::host::enrolment::tls;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd;
 use crate::host::kubernetes::etcd::MembershipReply;
+use crate::host::node::execute::EnrolmentResult;
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, discovery, files, random, systemd, wait};
@@ -45,18 +46,6 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_REPORTED_REASONS: usize = 16;
 /// Maximum number of messages that a machine sends in one handshake.
 const MAX_MESSAGES: usize = 2;
-
-/// What a control plane granted to this machine. Holds secrets, so it has no `Debug`.
-pub struct EnrolmentResult {
-    /// The cluster's identity and the grant.
-    pub enrolled: Box<EnrolledNode>,
-    /// Private keys of the granted certificates, PEM, in the same order.
-    pub private_keys: [Zeroizing<String>; 4],
-    /// The settings to pin: the machine's own, overridden by those that all nodes of the cluster share.
-    pub pinned_settings: PinnedSettings,
-    /// The machine's own settings that the cluster's override.
-    pub differences: Vec<SettingDifference>,
-}
 
 /// Searches the local network for control planes that know a key. An error is the reason why it can't search.
 type DiscoverFn = Box<dyn Fn(&DiscoveryKey) -> Result<DiscoveredControlPlanes, HostError>>;

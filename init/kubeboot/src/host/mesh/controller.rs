@@ -16,9 +16,8 @@ use tracing::info;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::publisher::RecordPublisher;
-use crate::host::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, disk, start_mesh};
-use crate::host::node::ThisNode;
-use crate::host::node::renewal;
+use crate::host::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
+use crate::host::node::{ThisNode, mesh_key, renewal};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, enrolment_client, random};
 
@@ -157,6 +156,6 @@ impl MeshController {
             return renewal::refresh_api_endpoints(&self.root, &self.this_node);
         }
         let key = renewal::fetch_mesh_key(&self.root, &self.this_node, servers)?;
-        if disk::is_newer_mesh_key(&self.root, &key) { disk::write_mesh_key(&self.root, &key) } else { Ok(()) }
+        if mesh_key::is_newer_mesh_key(&self.root, &key) { mesh_key::write_mesh_key(&self.root, &key) } else { Ok(()) }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and writes the mesh's files: the mesh key, the generation, and the records.
+//! Reads and writes the mesh's files: the generation and the records.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,8 +11,7 @@ use model::paths;
 use protocol::mesh::publish::KnownAdmins;
 use protocol::mesh::record::{MAX_RECORD, Record, RecordKind};
 use protocol::mesh::store::RecordStore;
-use protocol::mesh::{MeshKey, disk_format, publish};
-use zeroize::Zeroizing;
+use protocol::mesh::{disk_format, publish};
 
 use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
@@ -22,34 +21,6 @@ use crate::host::{clock, files};
 const RECORD_EXTENSION: &str = "record";
 /// How long [`AdminRecordCache`] keeps its result. When the clock is set, other records may become valid.
 const CACHE_LIFETIME: Duration = Duration::from_secs(15);
-
-/// Reads the mesh key.
-///
-/// # Errors
-/// The file does not exist, can't be read, or is damaged.
-pub fn read_mesh_key(root: &SystemRoot) -> Result<MeshKey, HostError> {
-    match files::read_optional(&root.path(paths::MESH_KEY)) {
-        Ok(Some(bytes)) => disk_format::decode_key(&Zeroizing::new(bytes))
-            .map_err(HostError::unexpected)
-            .context(format!("the mesh key in {} is damaged", paths::MESH_KEY)),
-        Ok(None) => Err(HostError::unexpected(format!("{} does not exist", paths::MESH_KEY))),
-        Err(error) => Err(error).context(format!("read {}", paths::MESH_KEY)),
-    }
-}
-
-/// Returns whether `key` is newer than the one on disk, or the one on disk is damaged or missing.
-pub fn is_newer_mesh_key(root: &SystemRoot, key: &MeshKey) -> bool {
-    read_mesh_key(root).map_or(true, |current| current.epoch < key.epoch)
-}
-
-/// Replaces the mesh key on disk.
-///
-/// # Errors
-/// The file can't be written. The old key is then unchanged.
-pub fn write_mesh_key(root: &SystemRoot, key: &MeshKey) -> Result<(), HostError> {
-    let written = files::write_atomic(&root.path(paths::MESH_KEY), &disk_format::encode_key(key), 0o600);
-    written.context(format!("write {}", paths::MESH_KEY)).advise("The old mesh key is unchanged")
-}
 
 /// Increments the generation, which counts the starts of the mesh, and returns it. The new generation is on disk
 /// before any node hears of it. If the file is missing or damaged, the count starts again.

@@ -34,6 +34,7 @@ use crate::host::mesh::streams::MeshStreams;
 use crate::host::mesh::tls::MeshTlsConfig;
 use crate::host::mesh::{DriverConfig, MeshCommand, SharedState, disk};
 use crate::host::node::keys::{self, Ed25519Key};
+use crate::host::node::mesh_key;
 use crate::host::runtime::sleep_until;
 use crate::host::{clock, files, random};
 
@@ -126,7 +127,7 @@ impl<'a> MeshDriver<'a> {
         let key_error = |error: keys::KeyError| HostError::from(error).context(paths::NODE_KEY);
         let node_key = Ed25519Key::load(&pem).map_err(key_error)?;
         let tls = MeshTlsConfig::new(&keys::decode_pem_key(&pem).map_err(key_error)?)?;
-        let mesh_key = disk::read_mesh_key(root)?;
+        let mesh_key = mesh_key::read_mesh_key(root)?;
         let statement = load_statement(config, &node_key);
         let address = config.address;
         let udp_socket = UdpSocket::bind(address).await.context(format!("listen on UDP {address}"))?;
@@ -285,7 +286,7 @@ impl<'a> MeshDriver<'a> {
             }
             MeshAction::PersistKey(key) => {
                 info!("mesh: now using the mesh key of epoch {}", key.epoch);
-                log_error(disk::write_mesh_key(root, &key));
+                log_error(mesh_key::write_mesh_key(root, &key));
                 self.mesh_key = key;
             }
             // The generation has to be on disk before any later action.
@@ -325,12 +326,12 @@ impl<'a> MeshDriver<'a> {
         match command {
             MeshCommand::Publish(facts) => self.publish_facts(&facts)?,
             MeshCommand::RotateKey(epoch) => self.rotate_mesh_key(epoch)?,
-            MeshCommand::CheckKeyOnDisk => match disk::read_mesh_key(&self.config.root) {
+            MeshCommand::CheckKeyOnDisk => match mesh_key::read_mesh_key(&self.config.root) {
                 Ok(key) if key.epoch > self.mesh_key.epoch => return Ok(Some(DriverExit::NewerKeyOnDisk)),
                 Ok(key) if key.epoch == self.mesh_key.epoch => {}
                 // Enrolment compared its key with the one on disk before the mesh saved a newer key, and then
                 // overwrote that.
-                Ok(_) => log_error(disk::write_mesh_key(&self.config.root, &self.mesh_key)),
+                Ok(_) => log_error(mesh_key::write_mesh_key(&self.config.root, &self.mesh_key)),
                 Err(reason) => log_error(Err(reason)),
             },
         }

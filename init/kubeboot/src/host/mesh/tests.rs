@@ -25,6 +25,7 @@ use crate::host::log::capture_log;
 use crate::host::mesh::publisher::RecordPublisher;
 use crate::host::mesh::*;
 use crate::host::node::keys::{self, Ed25519Key};
+use crate::host::node::mesh_key;
 use crate::host::{files, wait};
 
 const CLUSTER_ID: [u8; 16] = [5; 16];
@@ -64,7 +65,7 @@ impl TestNode {
         if let Some(key) = identity_key {
             write(paths::IDENTITY_KEY, key);
         }
-        disk::write_mesh_key(&root, &first_mesh_key()).unwrap();
+        mesh_key::write_mesh_key(&root, &first_mesh_key()).unwrap();
         let is_control_plane = identity_key.is_some();
         let (address, log_lines) = (allocate_address(), Arc::default());
         let node =
@@ -151,8 +152,10 @@ impl TestNode {
 
     fn expect_key_epoch(&self, epoch: u64) {
         self.wait_until(&format!("the mesh key of epoch {epoch}, on disk too"), |node| {
-            let (in_use, on_disk) =
-                (node.status().key_epoch, disk::read_mesh_key(&node.root).map_err(|error| error.to_string())?.epoch);
+            let (in_use, on_disk) = (
+                node.status().key_epoch,
+                mesh_key::read_mesh_key(&node.root).map_err(|error| error.to_string())?.epoch,
+            );
             if (in_use, on_disk) == (epoch, epoch) {
                 Ok(())
             } else {
@@ -209,7 +212,7 @@ fn nodes_join_detect_crashes_and_rotate_key_after_removal() {
     // The node misses the new key and has lost its mesh state. The others remember it and send it the key.
     three.crash();
     std::fs::remove_dir_all(three.root.path(paths::MESH_STATE)).unwrap();
-    disk::write_mesh_key(&three.root, &first_mesh_key()).unwrap();
+    mesh_key::write_mesh_key(&three.root, &first_mesh_key()).unwrap();
     three.start(&seeds);
     three.expect_key_epoch(2);
     three.expect_members(&[("one", "alive"), ("three", "alive")]);
@@ -232,7 +235,7 @@ fn nodes_join_detect_crashes_and_rotate_key_after_removal() {
         node.expect_key_epoch(3);
     }
     one.expect_members(&[("one", "alive"), ("three", "alive")]);
-    assert_eq!(disk::read_mesh_key(&two.root).unwrap().epoch, 1, "the removed node got the new key");
+    assert_eq!(mesh_key::read_mesh_key(&two.root).unwrap().epoch, 1, "the removed node got the new key");
 }
 
 #[test]
@@ -276,10 +279,10 @@ fn newer_key_on_disk_restarts_the_mesh_and_older_does_not() {
     one.start(&[]);
     one.expect_key_epoch(1);
     one.send_command(MeshCommand::CheckKeyOnDisk);
-    disk::write_mesh_key(&one.root, &MeshKey::new(3, Zeroizing::new([3; 32]))).unwrap();
+    mesh_key::write_mesh_key(&one.root, &MeshKey::new(3, Zeroizing::new([3; 32]))).unwrap();
     one.send_command(MeshCommand::CheckKeyOnDisk);
     one.expect_key_epoch(3);
-    disk::write_mesh_key(&one.root, &MeshKey::new(2, Zeroizing::new([2; 32]))).unwrap();
+    mesh_key::write_mesh_key(&one.root, &MeshKey::new(2, Zeroizing::new([2; 32]))).unwrap();
     one.send_command(MeshCommand::CheckKeyOnDisk);
     one.expect_key_epoch(3);
     one.wait_until("the next generation", |node| {

@@ -12,16 +12,17 @@ use model::paths;
 use model::plan::PlanStep;
 use model::plan::control_plane_spec::{SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_PUBLIC_KEY};
 use model::plan::record::{ApiEndpoints, ClusterRecord};
+use model::settings::pinned::{PinnedSettings, SettingDifference};
 use model::token::{Seed, Token};
+use protocol::enrolment::join_handshake::EnrolledNode;
 use protocol::mesh::disk_format;
 use zeroize::Zeroizing;
 
-use crate::host::enrolment_client::EnrolmentResult;
 use crate::host::error::{ErrorCause, HostError};
 use crate::host::files::directory_removal;
 use crate::host::files::file_batch::FileBatch;
-use crate::host::mesh::disk;
 use crate::host::node::keys::{self, CertificateSigner, KeyError};
+use crate::host::node::mesh_key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, random};
 
@@ -62,6 +63,18 @@ impl From<StepError> for HostError {
         };
         HostError::Classified { cause, error: Box::new(error) }
     }
+}
+
+/// What a control plane granted to this machine. Holds secrets, so it has no `Debug`.
+pub struct EnrolmentResult {
+    /// The cluster's identity and the grant.
+    pub enrolled: Box<EnrolledNode>,
+    /// Private keys of the granted certificates, PEM, in the same order.
+    pub private_keys: [Zeroizing<String>; 4],
+    /// The settings to pin: the machine's own, overridden by those that all nodes of the cluster share.
+    pub pinned_settings: PinnedSettings,
+    /// The machine's own settings that the cluster's override.
+    pub differences: Vec<SettingDifference>,
 }
 
 /// Executes plans. Holds what steps need besides the plan.
@@ -189,7 +202,7 @@ impl<'a> PlanExecutor<'a> {
         }
         let endpoints = ApiEndpoints::new(grant.endpoints.iter().copied());
         self.stage_file(paths::API_ENDPOINTS, endpoints.to_json().as_bytes(), 0o644)?;
-        if disk::is_newer_mesh_key(self.root, &grant.mesh_key) {
+        if mesh_key::is_newer_mesh_key(self.root, &grant.mesh_key) {
             self.stage_file(paths::MESH_KEY, &disk_format::encode_key(&grant.mesh_key), 0o600)?;
         }
         if let Some(statement) = &grant.statement {

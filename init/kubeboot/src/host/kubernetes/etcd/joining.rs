@@ -12,9 +12,9 @@ use crate::host::error::{Context, HostError};
 use crate::host::files::directory_removal;
 use crate::host::kubernetes::etcd::{
     EtcdApi, EtcdGateway, MembershipReply, find_healthy_member, format_client_url, format_peer_url,
-    list_other_client_urls, read_membership, save_endpoints, save_membership,
+    list_other_client_urls, save_endpoints, save_membership,
 };
-use crate::host::node::observe;
+use crate::host::node::{observe, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, wait};
 

@@ -26,21 +26,6 @@ use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};
 
-/// Reads the etcd membership of a control plane that joined. Returns `None` on the founder, and before the
-/// machine is a member.
-///
-/// # Errors
-/// The file can't be read, or is damaged.
-pub fn read_membership(root: &SystemRoot) -> Result<Option<Membership>, HostError> {
-    let bytes = files::read_optional(&root.path(paths::ETCD_MEMBERSHIP));
-    let bytes = bytes.context(format!("read {}", paths::ETCD_MEMBERSHIP))?;
-    bytes
-        .map(|bytes| Membership::parse(&bytes))
-        .transpose()
-        .map_err(HostError::unexpected)
-        .context(format!("{} is damaged", paths::ETCD_MEMBERSHIP))
-}
-
 pub(in crate::host) fn save_membership(root: &SystemRoot, membership: &Membership) -> Result<(), HostError> {
     files::write_atomic(&root.path(paths::ETCD_MEMBERSHIP), membership.to_json().as_bytes(), 0o600)
         .context(format!("write {}", paths::ETCD_MEMBERSHIP))

@@ -21,14 +21,13 @@ use protocol::enrolment::message::Grant;
 use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
-use crate::host::enrolment_client::EnrolmentResult;
 use crate::host::error::HostError;
 use crate::host::files::disk_space;
 use crate::host::kubernetes::etcd;
-use crate::host::node::execute::PlanExecutor;
+use crate::host::node::execute::{EnrolmentResult, PlanExecutor};
 use crate::host::node::joined_node_files::observe_paths;
 use crate::host::node::keys::{self, CertificateSigner};
-use crate::host::node::node_files;
+use crate::host::node::{node_files, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::sample::{NOW, create_test_machine, read_all_files};
 
@@ -205,7 +204,7 @@ fn join_continues_at_the_next_boot_after_a_full_disk() {
             [],
             "with {free_bytes} free bytes"
         );
-        assert_eq!(etcd::read_membership(&root).unwrap().map(|membership| membership.id), Some(7));
+        assert_eq!(read_membership(&root).unwrap().map(|membership| membership.id), Some(7));
     }
     assert!(failures > 10, "only {failures} boots failed");
 }

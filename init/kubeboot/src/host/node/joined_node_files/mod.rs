@@ -9,8 +9,7 @@ use model::certificates::expiry::CertificateStatus;
 use model::plan::{self, JoinedNodeSpec, ObservedFiles, PlanStep};
 
 use crate::host::clock;
-use crate::host::enrolment_client::EnrolmentResult;
-use crate::host::node::execute::{PlanExecutor, StepError};
+use crate::host::node::execute::{EnrolmentResult, PlanExecutor, StepError};
 use crate::host::node::observe;
 use crate::host::root::SystemRoot;
 

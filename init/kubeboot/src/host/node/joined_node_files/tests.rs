@@ -22,9 +22,9 @@ use protocol::enrolment::message::Grant;
 use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
-use crate::host::mesh::disk;
 use crate::host::node::joined_node_files::*;
 use crate::host::node::keys::{self, CertificateSigner};
+use crate::host::node::mesh_key;
 use crate::host::sample::{
     NOW, create_test_machine, format_damage_outcomes, format_steps, list_damages, read_all_files,
 };
@@ -284,12 +284,12 @@ fn granted_mesh_key_never_replaces_a_newer_one() {
     join_cluster(&root, &cluster, NOW);
     let enrolment = cluster.issue_grant(&read_node_public_key(&root), NOW);
     let steps = plan_grant_refresh("the mesh has a newer key");
-    let read_epoch = || disk::read_mesh_key(&root).map(|key| key.epoch);
+    let read_epoch = || mesh_key::read_mesh_key(&root).map(|key| key.epoch);
     let store_granted_key = || {
         PlanExecutor::new(&root, NOW, String::new(), None).with_enrolment(&enrolment).run(&steps, |_, _| {}).unwrap()
     };
     for (before, after) in [(1, 2), (2, 2), (3, 3)] {
-        disk::write_mesh_key(&root, &MeshKey::new(before, Zeroizing::new([9; 32]))).unwrap();
+        mesh_key::write_mesh_key(&root, &MeshKey::new(before, Zeroizing::new([9; 32]))).unwrap();
         store_granted_key();
         assert_eq!(read_epoch(), Ok(after));
     }

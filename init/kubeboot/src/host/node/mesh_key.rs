@@ -1,0 +1,37 @@
+//! The file of the mesh key. A node gets the first key with its grant, and later ones from the mesh.
+
+use model::paths;
+use protocol::mesh::{MeshKey, disk_format};
+use zeroize::Zeroizing;
+
+use crate::host::error::{Context, HostError};
+use crate::host::files;
+use crate::host::root::SystemRoot;
+
+/// Reads the mesh key.
+///
+/// # Errors
+/// The file does not exist, can't be read, or is damaged.
+pub fn read_mesh_key(root: &SystemRoot) -> Result<MeshKey, HostError> {
+    match files::read_optional(&root.path(paths::MESH_KEY)) {
+        Ok(Some(bytes)) => disk_format::decode_key(&Zeroizing::new(bytes))
+            .map_err(HostError::unexpected)
+            .context(format!("the mesh key in {} is damaged", paths::MESH_KEY)),
+        Ok(None) => Err(HostError::unexpected(format!("{} does not exist", paths::MESH_KEY))),
+        Err(error) => Err(error).context(format!("read {}", paths::MESH_KEY)),
+    }
+}
+
+/// Returns whether `key` is newer than the one on disk, or the one on disk is damaged or missing.
+pub fn is_newer_mesh_key(root: &SystemRoot, key: &MeshKey) -> bool {
+    read_mesh_key(root).map_or(true, |current| current.epoch < key.epoch)
+}
+
+/// Replaces the mesh key on disk.
+///
+/// # Errors
+/// The file can't be written. The old key is then unchanged.
+pub fn write_mesh_key(root: &SystemRoot, key: &MeshKey) -> Result<(), HostError> {
+    let written = files::write_atomic(&root.path(paths::MESH_KEY), &disk_format::encode_key(key), 0o600);
+    written.context(format!("write {}", paths::MESH_KEY)).advise("The old mesh key is unchanged")
+}
