@@ -17,11 +17,11 @@ use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
 use crate::host::kubernetes::api::watch::WatchTarget;
 use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
+use crate::host::machine::disk::measure_disk_space;
 use crate::host::machine::releases::list_stored_files;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::supervisor_channel::read_release_status;
-use crate::host::upgrade::surroundings;
 use crate::host::{clock, files, runtime, supervise, wait};
 use model::cluster_upgrade::controller::advance_rollout;
 use model::cluster_upgrade::holder::judge_step;
@@ -136,7 +136,7 @@ impl Participant {
     /// Reports this node's state, and begins the step of its lease. Returns whether the machine is busy.
     fn follow_lease(&mut self, api: &ApiClient, state: &UpgradeState) -> Result<bool, HostError> {
         let (root, status) = (&self.root, read_release_status(&self.root)?);
-        let spare_bytes = surroundings::measure_disk_space(root)?.spare();
+        let spare_bytes = measure_disk_space(root)?.spare();
         let mut report =
             NodeReport::new(&status, self.this_node.is_control_plane(), spare_bytes, list_stored_files(root))
                 .map_err(HostError::unexpected)?;

@@ -28,6 +28,6 @@ pub mod runtime;
 pub(crate) mod sample;
 pub mod supervise;
 pub mod systemd;
-mod tcp;
+pub(crate) mod tcp;
 pub mod upgrade;
 pub mod wait;

@@ -1,7 +1,7 @@
-//! Outgoing TCP connections of the balancer and the mesh, and how the kernel notices that the other machine is gone.
+//! TCP listeners and outgoing connections, and how the kernel notices that the other machine is gone.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -9,26 +9,29 @@ use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use nix::{getsockopt_impl, libc, sockopt_impl};
 use tokio::net::{TcpSocket, TcpStream};
 
+/// Time limit of [`check_port`].
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// TCP keepalive settings of a connection to a server.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Keepalive {
+pub(crate) struct Keepalive {
     /// The kernel sends the first probe after this many seconds of silence (`TCP_KEEPIDLE`), and further probes at the
     /// same interval (`TCP_KEEPINTVL`).
-    pub(super) interval_seconds: u32,
+    pub(crate) interval_seconds: u32,
     /// The kernel closes the connection if data or probes are not acknowledged for this many milliseconds
     /// (`TCP_USER_TIMEOUT`).
-    pub(super) timeout_milliseconds: u32,
+    pub(crate) timeout_milliseconds: u32,
 }
 
 /// For health checks. After two unanswered probes, within three seconds, the kernel reports that the machine is gone,
 /// unless the connection has unacknowledged data.
-pub(super) const CHECK_KEEPALIVE: Keepalive = Keepalive { interval_seconds: 1, timeout_milliseconds: 2500 };
+pub(crate) const CHECK_KEEPALIVE: Keepalive = Keepalive { interval_seconds: 1, timeout_milliseconds: 2500 };
 /// On a connection with [`CHECK_KEEPALIVE`], this much silence means that a probe is unanswered. If the machine runs,
 /// the last packet arrived at most one second and one round trip ago.
-pub(super) const UNANSWERED_PROBE_SILENCE: Duration = Duration::from_millis(1300);
+pub(crate) const UNANSWERED_PROBE_SILENCE: Duration = Duration::from_millis(1300);
 /// For connections of clients. Health checks notice a lost server first, so this matters only when no other server is
 /// left. It is longer than one minute, because a slow reader on the other side may accept nothing for that long.
-pub(super) const CLIENT_KEEPALIVE: Keepalive = Keepalive { interval_seconds: 15, timeout_milliseconds: 90_000 };
+pub(crate) const CLIENT_KEEPALIVE: Keepalive = Keepalive { interval_seconds: 15, timeout_milliseconds: 90_000 };
 
 // The beginning of `struct tcp_info` (linux/tcp.h): eight bytes, then 32-bit words. The kernel writes only as much as
 // fits.
@@ -47,7 +50,7 @@ const LAST_ACK_FIELD: usize = 14;
 
 /// Returns the time since the last packet from the other side. It counts data as well as acknowledgements, like the
 /// kernel's keepalive, because data need not acknowledge anything. Returns zero if the kernel does not know.
-pub(super) fn measure_silence(socket: &impl AsFd) -> Duration {
+pub(crate) fn measure_silence(socket: &impl AsFd) -> Duration {
     getsockopt(socket, TcpInfo)
         .map_or(Duration::ZERO, |info| Duration::from_millis(info[LAST_DATA_FIELD].min(info[LAST_ACK_FIELD]).into()))
 }
@@ -56,7 +59,7 @@ pub(super) fn measure_silence(socket: &impl AsFd) -> Duration {
 ///
 /// # Errors
 /// The server does not accept the connection, or the attempt can't start.
-pub(super) async fn open_connection(
+pub(crate) async fn open_connection(
     source: Option<IpAddr>,
     address: SocketAddr,
     keepalive: Keepalive,
@@ -71,4 +74,24 @@ pub(super) async fn open_connection(
         socket.bind(SocketAddr::new(source, 0))?;
     }
     socket.connect(address).await
+}
+
+/// Listens on all addresses: IPv6 and IPv4 if the kernel has both, otherwise IPv4.
+///
+/// # Errors
+/// The port is in use.
+pub fn open_listener(port: u16) -> io::Result<TcpListener> {
+    // The standard library keeps the kernel's default for IPV6_V6ONLY, which is off: one socket serves both.
+    TcpListener::bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)).or_else(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => Err(error),
+        _ => TcpListener::bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port)),
+    })
+}
+
+/// Opens a TCP connection and closes it.
+pub fn check_port(address: SocketAddr) -> Result<String, String> {
+    match std::net::TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+        Ok(_) => Ok(format!("{address} answers")),
+        Err(error) => Err(format!("{address}: {error}")),
+    }
 }

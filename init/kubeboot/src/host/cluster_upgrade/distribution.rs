@@ -61,7 +61,7 @@ pub fn serve_files(root: &SystemRoot) -> Result<Infallible, HostError> {
         members_socket::query_agent(root)
             .is_ok_and(|view| view.members.iter().any(|it| it.node_key == encode_hex(&peer.0)))
     };
-    run_server(root, crate::host::enrolment::server::open_listener(model::ports::DISTRIBUTION)?, is_member)
+    run_server(root, crate::host::tcp::open_listener(model::ports::DISTRIBUTION)?, is_member)
 }
 
 struct FileServer {

@@ -32,7 +32,7 @@ use crate::host::mesh::MeshStatusReader;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
-use crate::host::{clock, files, random};
+use crate::host::{clock, files, random, tcp};
 
 /// Serves admins, and admits machines after [`EnrolmentServer::open`].
 pub struct EnrolmentServer {
@@ -195,7 +195,7 @@ impl EnrolmentServer {
     /// # Errors
     /// The port is in use.
     pub fn serve(self: &Arc<Self>) -> Result<(), HostError> {
-        let listener = server::open_listener(PORT).context(format!("enrolment can't listen on port {PORT}"))?;
+        let listener = tcp::open_listener(PORT).context(format!("enrolment can't listen on port {PORT}"))?;
         server::start_server(listener, self.clone(), ConnectionLimits::default(), ChannelTimeouts::default())
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener};
+use std::net::{IpAddr, Shutdown, TcpListener};
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -67,18 +67,6 @@ pub trait ServerBackend: Send + Sync {
     fn admin_service(&self) -> Option<&dyn AdminService> {
         None
     }
-}
-
-/// Listens on all addresses: IPv6 and IPv4 if the kernel has both, otherwise IPv4.
-///
-/// # Errors
-/// The port is in use.
-pub fn open_listener(port: u16) -> io::Result<TcpListener> {
-    // The standard library keeps the kernel's default for IPV6_V6ONLY, which is off: one socket serves both.
-    TcpListener::bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)).or_else(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => Err(error),
-        _ => TcpListener::bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port)),
-    })
 }
 
 /// The state that all connections share.

@@ -27,7 +27,7 @@ use crate::host::mesh::{MeshStatusReader, disk};
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
-use crate::host::{files, random};
+use crate::host::{files, random, tcp};
 
 /// Serves admins on a worker. It has no `Debug`, because it holds the node key.
 pub struct WorkerServer {
@@ -104,7 +104,7 @@ impl WorkerServer {
     /// # Errors
     /// The port is in use.
     pub fn serve(self) -> Result<(), HostError> {
-        let listener = server::open_listener(PORT).context(format!("can't listen on port {PORT}"))?;
+        let listener = tcp::open_listener(PORT).context(format!("can't listen on port {PORT}"))?;
         server::start_server(listener, Arc::new(self), ConnectionLimits::default(), ChannelTimeouts::default())
     }
 }

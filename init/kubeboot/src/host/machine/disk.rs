@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use model::disk::gpt::{self, GptPartition};
 use model::disk::{Disk, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
+use model::paths;
+use model::upgrade::surroundings::DiskSpace;
 use nix::sys::stat::{major, minor};
 
 use crate::host::error::{Context, HostError};
@@ -183,6 +185,15 @@ pub fn run_repart_dry_run() -> String {
         Ok(_) => "it would create the partition now".to_owned(),
         Err(failure) => failure.to_string(),
     }
+}
+
+pub fn measure_disk_space(root: &SystemRoot) -> Result<DiskSpace, HostError> {
+    let disk =
+        nix::sys::statvfs::statvfs(&root.path(paths::STATE)).map_err(std::io::Error::from).context(paths::STATE)?;
+    Ok(DiskSpace {
+        available: disk.blocks_available() * disk.fragment_size(),
+        total: disk.blocks() * disk.fragment_size(),
+    })
 }
 
 #[cfg(test)]

@@ -14,19 +14,12 @@ use model::settings::Settings;
 use model::upgrade::checks::{PROBE_POD_NAME, PROBE_PORT, build_probe_pod};
 
 use crate::host::root::SystemRoot;
+use crate::host::tcp::check_port;
 use crate::host::{files, random};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// kube-proxy picks an endpoint for each connection, so several are needed to reach the pods on other nodes.
 const CONNECTIONS_PER_CHECK: usize = 4;
-
-/// Opens a TCP connection and closes it.
-pub fn check_port(address: SocketAddr) -> Result<String, String> {
-    match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-        Ok(_) => Ok(format!("{address} answers")),
-        Err(error) => Err(format!("{address}: {error}")),
-    }
-}
 
 /// Inside the pod: answers each connection with the results of connecting to the Services of the API and of DNS.
 pub fn serve_results(api: SocketAddr, dns: Option<SocketAddr>) -> io::Result<Infallible> {

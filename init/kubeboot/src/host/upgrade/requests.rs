@@ -6,6 +6,7 @@ use std::fs::File;
 use crate::host::cluster_upgrade::store;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::snapshots;
+use crate::host::machine::disk::measure_disk_space;
 use crate::host::machine::releases;
 use crate::host::machine::releases::locate_release_file;
 use crate::host::node::ThisNode;
@@ -16,7 +17,7 @@ use crate::host::upgrade::local_blocks::LocalBlocks;
 use crate::host::upgrade::release_store::ReleaseStore;
 use crate::host::upgrade::staging::{IncomingRelease, RangeReader};
 use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
-use crate::host::upgrade::{oci, slot_table, staging, surroundings, volume};
+use crate::host::upgrade::{oci, slot_table, staging, volume};
 use crate::host::{clock, node};
 use model::certificates::UnixSeconds;
 use model::etcd::snapshots::{SnapshotKind, parse_snapshot_number};
@@ -100,7 +101,7 @@ pub fn gather_facts(
         active: status.active,
         os_image: status.os_image,
         programs: list_programs(&this_node.expected_state(String::new())),
-        disk: surroundings::measure_disk_space(root)?,
+        disk: measure_disk_space(root)?,
         snapshot_length: this_node.is_control_plane().then(|| snapshots::measure_database(root)),
         etcd_problem: None,
         cluster_upgrade: None,

@@ -9,18 +9,10 @@ use crate::host::clock;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::ApiClient;
 use crate::host::kubernetes::etcd;
+use crate::host::machine::disk::measure_disk_space;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::probe_pod::check_port;
-
-pub fn measure_disk_space(root: &SystemRoot) -> Result<DiskSpace, HostError> {
-    let disk =
-        nix::sys::statvfs::statvfs(&root.path(paths::STATE)).map_err(std::io::Error::from).context(paths::STATE)?;
-    Ok(DiskSpace {
-        available: disk.blocks_available() * disk.fragment_size(),
-        total: disk.blocks() * disk.fragment_size(),
-    })
-}
+use crate::host::tcp::check_port;
 
 /// Returns when the machine booted according to its clock. The result changes only when the clock is set.
 pub fn read_boot_time() -> u64 {

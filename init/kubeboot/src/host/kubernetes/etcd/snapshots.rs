@@ -18,9 +18,9 @@ use nix::fcntl::Flock;
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file_system;
 use crate::host::kubernetes::etcd::{format_client_url, format_peer_url};
+use crate::host::machine::disk::measure_disk_space;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::probe_pod::check_port;
-use crate::host::upgrade::surroundings::measure_disk_space;
+use crate::host::tcp::check_port;
 use crate::host::{files, process, random};
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(600);
