@@ -178,7 +178,7 @@ fn create_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<File> {
 }
 
 /// Writes all of `contents` to a new file.
-pub(super) fn write_contents(file: &mut File, contents: &[u8]) -> io::Result<()> {
+pub(crate) fn write_contents(file: &mut File, contents: &[u8]) -> io::Result<()> {
     #[cfg(test)]
     let (contents, full) = {
         let (fits, rest) = contents.split_at(disk_space::take_free_bytes(contents.len()));

@@ -90,7 +90,7 @@ impl AsyncChannel {
     }
 
     /// Waits for the TCP connection, and completes the TLS handshake as a client. The message timeout applies to each.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         socket: impl Future<Output = io::Result<TcpStream>>,
         config: Arc<ClientConfig>,
         timeouts: ChannelTimeouts,
@@ -179,7 +179,7 @@ impl Channel {
         Self::open(async { AsyncChannel::accept(TcpStream::from_std(socket)?, config, timeouts).await })
     }
 
-    pub(super) fn open(
+    pub(crate) fn open(
         handshake: impl Future<Output = Result<AsyncChannel, ChannelError>>,
     ) -> Result<Self, ChannelError> {
         let runtime = ChannelRuntime::Own(build_runtime()?);

@@ -93,7 +93,7 @@ impl FileBatch {
 
     /// Counts one operation. Tests simulate a power cut here.
     #[cfg_attr(not(test), expect(clippy::unused_self, clippy::unnecessary_wraps, reason = "tests cut the power here"))]
-    pub(in crate::host) fn check_power_cut(&mut self) -> io::Result<()> {
+    pub(crate) fn check_power_cut(&mut self) -> io::Result<()> {
         #[cfg(test)]
         if let Some(left) = &mut self.operations_until_power_cut {
             *left = left.checked_sub(1).ok_or_else(|| io::Error::other("power cut"))?;

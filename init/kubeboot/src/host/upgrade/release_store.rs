@@ -169,7 +169,7 @@ impl StoredRelease {
 }
 
 /// Replaces a symbolic link, so that its path exists at every moment.
-pub(super) fn replace_link(link: &Path, target: &Path) -> Result<(), HostError> {
+pub(crate) fn replace_link(link: &Path, target: &Path) -> Result<(), HostError> {
     let temporary = paths::derive_temp_path(link)?;
     let _ = std::fs::remove_file(&temporary);
     std::os::unix::fs::symlink(target, &temporary)

@@ -26,7 +26,7 @@ use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};
 
-pub(in crate::host) fn save_membership(root: &SystemRoot, membership: &Membership) -> Result<(), HostError> {
+pub(crate) fn save_membership(root: &SystemRoot, membership: &Membership) -> Result<(), HostError> {
     files::write_atomic(&root.path(paths::ETCD_MEMBERSHIP), membership.to_json().as_bytes(), 0o600)
         .context(format!("write {}", paths::ETCD_MEMBERSHIP))
         .advise("The old file is unchanged")
