@@ -6,4 +6,4 @@ pub mod agent;
 pub mod boot;
 pub mod cli;
 pub mod host;
-pub mod upgrade;
+pub mod supervisor;

@@ -40,7 +40,7 @@ use model::settings::redaction::redact_message;
 use crate::agent::{self, balancer};
 use crate::boot::{self, health, images, initrd, os_health, slot};
 use crate::host::log;
-use crate::upgrade::{probe, render};
+use crate::supervisor::{probe, render};
 
 /// Turns a booted machine into a Kubernetes node, and swaps its signed releases.
 #[derive(Debug, Parser)]
@@ -106,7 +106,7 @@ enum Command {
     Backup(backup::Args),
     /// Lead this machine's upgrades and rollbacks
     #[command(hide = true)]
-    Supervise(crate::upgrade::Args),
+    Supervise(crate::supervisor::Args),
     /// During a live swap: render the configuration of this release's programs
     #[command(hide = true)]
     Render(render::Args),
@@ -289,7 +289,7 @@ fn run_command(command: Command, target: &target::Target) -> Exit {
         Command::Release(args) => release::run(&args, target),
         Command::Etcd(args) => etcd::run(&args, target),
         Command::Backup(args) => backup::run(&args, target),
-        Command::Supervise(args) => crate::upgrade::run(&args),
+        Command::Supervise(args) => crate::supervisor::run(&args),
         Command::Render(args) => render::run(&args),
         Command::Probe(args) => probe::run(&args),
         Command::Node(args) => node::run(&args, target),

@@ -1,4 +1,4 @@
-//! The input and output of upgrades. `model::upgrade` decides, and `crate::upgrade` leads.
+//! The input and output of upgrades. `model::upgrade` decides, and `crate::supervisor` leads.
 
 pub mod channel;
 pub mod download;

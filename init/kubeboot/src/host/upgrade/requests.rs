@@ -1,5 +1,5 @@
 //! Requests this machine's upgrade or rollback, for an admin or for the cluster. A request only changes the slot table;
-//! the supervisor (`crate::upgrade`) does the rest, because a swap replaces the process that asks.
+//! the supervisor (`crate::supervisor`) does the rest, because a swap replaces the process that asks.
 
 use std::fs::File;
 

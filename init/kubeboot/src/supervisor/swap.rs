@@ -26,7 +26,7 @@ use crate::host::upgrade::observer::{TrialObserver, read_last_message};
 use crate::host::upgrade::processes::{list_release_processes, stop_processes};
 use crate::host::upgrade::release_store::StoredRelease;
 use crate::host::{clock, files, process, systemd, wait};
-use crate::upgrade::Supervisor;
+use crate::supervisor::Supervisor;
 
 /// The limit of one attempt at a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use model::upgrade::os_image::{BOOT_TRIES, OsImageTask};
 use crate::host::error::{Context, HostError};
 use crate::host::upgrade::os_image::Esp;
 use crate::host::{node, systemd};
-use crate::upgrade::Supervisor;
+use crate::supervisor::Supervisor;
 
 impl Supervisor {
     pub(super) fn run_os_image_task(&mut self, slots: &Slots, task: OsImageTask) -> Result<(), HostError> {

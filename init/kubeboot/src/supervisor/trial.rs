@@ -25,7 +25,7 @@ use crate::host::upgrade::os_image::{Esp, write_os_image};
 use crate::host::upgrade::requests::Rollback;
 use crate::host::upgrade::{release_store, slot_table, staging};
 use crate::host::{clock, systemd, wait};
-use crate::upgrade::{Supervisor, swap};
+use crate::supervisor::{Supervisor, swap};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a check must fail before a trial to count as broken before.

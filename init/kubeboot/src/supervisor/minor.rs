@@ -14,8 +14,8 @@ use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::snapshots;
 use crate::host::upgrade::observer::TrialObserver;
 use crate::host::upgrade::{slot_table, staging};
-use crate::upgrade::Supervisor;
-use crate::upgrade::trial::LEASE_LOST;
+use crate::supervisor::Supervisor;
+use crate::supervisor::trial::LEASE_LOST;
 
 impl Supervisor {
     /// An error means that the step has to wait.
