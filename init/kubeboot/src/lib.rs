@@ -6,4 +6,5 @@ pub mod agent;
 pub mod boot;
 pub mod cli;
 pub mod host;
+pub mod server;
 pub mod supervisor;

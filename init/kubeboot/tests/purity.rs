@@ -17,6 +17,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/benches/bootstrap.rs",
     "init/kubeboot/benches/staging.rs",
     "init/kubeboot/src/host/mod.rs",
+    "init/kubeboot/src/server/mod.rs",
     "init/kubeboot/tests/balancer.rs",
     "init/kubeboot/tests/documents.rs",
     "init/kubeboot/tests/firewall.rs",

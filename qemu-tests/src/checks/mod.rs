@@ -267,7 +267,7 @@ fn run_join_tests() -> Result<TestCounts> {
 }
 
 fn run_attack_tests() -> Result<TestCounts> {
-    run_namespace_tests("enrolment::tests::agent::")
+    run_namespace_tests("server::tests::agent::")
 }
 
 fn run_control_plane_loss_tests() -> Result<TestCounts> {

@@ -9,10 +9,10 @@ use tracing::{info, warn};
 use crate::agent::Agent;
 use crate::host::admin::output::Programs;
 use crate::host::clock;
-use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::worker::{WorkerServer, build_admin_lookup};
 use crate::host::error::HostError;
 use crate::host::mesh::controller::MeshController;
+use crate::server::control_plane::EnrolmentServer;
+use crate::server::worker::{WorkerServer, build_admin_lookup};
 
 /// Time between attempts to start the server.
 const SERVE_RETRY_INTERVAL: Duration = Duration::from_secs(15);

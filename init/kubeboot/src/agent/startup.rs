@@ -259,7 +259,7 @@ mod tests {
     use model::etcd::Member;
 
     use crate::agent::startup::*;
-    use crate::host::enrolment::tests::real;
+    use crate::server::tests::real;
 
     const API_SERVER_MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
     const ETCD_MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";

@@ -48,17 +48,19 @@ fn parse_levels(text: &str) -> Targets {
         let (module, level) = item.rsplit_once('=').unwrap_or(("", item));
         // The boot has validated the setting.
         let Ok(level) = level.parse::<Level>() else { return levels };
-        levels.with_target(find_module_path(module), level)
+        levels.with_targets(list_module_paths(module).into_iter().map(|path| (path, level)))
     })
 }
 
-/// Returns the Rust path of a module that the setting `log-level` can name.
-fn find_module_path(module: &str) -> String {
-    match module {
-        "" => "kubeboot".to_owned(),
-        "agent" => "kubeboot::agent".to_owned(),
-        "api" => "kubeboot::host::kubernetes::api".to_owned(),
-        module => format!("kubeboot::host::{module}"),
+/// Returns the Rust paths of the modules that a name in the setting `log-level` stands for.
+fn list_module_paths(name: &str) -> Vec<String> {
+    match name {
+        "" => vec!["kubeboot".to_owned()],
+        "agent" => vec!["kubeboot::agent".to_owned()],
+        "api" => vec!["kubeboot::host::kubernetes::api".to_owned()],
+        "enrolment" => vec!["kubeboot::host::enrolment".to_owned(), "kubeboot::server".to_owned()],
+        "mesh" => vec!["kubeboot::host::mesh".to_owned()],
+        module => vec![format!("kubeboot::host::{module}")],
     }
 }
 
@@ -125,6 +127,9 @@ mod tests {
         let levels = parse_levels("warn,mesh=debug");
         assert!(levels.would_enable("kubeboot::host::mesh::driver", &Level::DEBUG));
         assert!(!levels.would_enable("kubeboot::host::kubernetes::api", &Level::INFO));
+        let levels = parse_levels("enrolment=debug");
+        assert!(levels.would_enable("kubeboot::host::enrolment::store", &Level::DEBUG));
+        assert!(levels.would_enable("kubeboot::server::control_plane", &Level::DEBUG));
         let levels = parse_levels("debug");
         assert!(levels.would_enable("kubeboot::agent", &Level::DEBUG) && !levels.would_enable("h2", &Level::INFO));
         let levels = parse_levels("");
@@ -134,8 +139,8 @@ mod tests {
 
     #[test]
     fn every_module_of_the_log_level_exists() {
-        for module in LOG_MODULES {
-            let path = find_module_path(module).replacen("kubeboot", "src", 1).replace("::", "/");
+        for module in LOG_MODULES.into_iter().flat_map(list_module_paths) {
+            let path = module.replacen("kubeboot", "src", 1).replace("::", "/");
             let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{}", path.display());
         }

@@ -10,13 +10,13 @@ use model::settings::{Role, Settings};
 use model::token::{NodeRole, Seed};
 use serde_json::{Value, json};
 
-use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::tests::real;
 use crate::host::enrolment_client::*;
 use crate::host::kubernetes::api::watch::WatchTarget;
 use crate::host::kubernetes::api::{ApiClient, RenewableApiClient, fetch_api_servers};
 use crate::host::kubernetes::reconcile;
 use crate::host::node::joined_node_files;
+use crate::server::control_plane::EnrolmentServer;
+use crate::server::tests::real;
 
 /// Returns a node with this name. The last digit of the name determines its address.
 pub(crate) fn build_node(name: &str) -> NodeIdentity {

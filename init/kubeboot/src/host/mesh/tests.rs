@@ -19,7 +19,6 @@ use protocol::mesh::{MeshKey, NodeId};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::host::enrolment::tests::InMemoryConfigMaps;
 use crate::host::kubernetes::api::config_maps::ConfigMapApi as _;
 use crate::host::log::capture_log;
 use crate::host::mesh::publisher::RecordPublisher;
@@ -27,6 +26,7 @@ use crate::host::mesh::*;
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::node::mesh_key;
 use crate::host::{files, wait};
+use crate::server::tests::InMemoryConfigMaps;
 
 const CLUSTER_ID: [u8; 16] = [5; 16];
 /// Far longer than any condition here takes.

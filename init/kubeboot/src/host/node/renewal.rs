@@ -236,8 +236,8 @@ pub fn has_name_servers(root: &SystemRoot) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::enrolment::tests::real;
     use crate::host::node::renewal::*;
+    use crate::server::tests::real;
 
     #[test]
     fn renewal_restarts_deferred_pods_but_never_starts_them() {

@@ -12,9 +12,9 @@ use protocol::enrolment::message::{AdminProof as Proof, Message, Rejection, max_
 
 use crate::host::admin::tests::*;
 use crate::host::enrolment::channel::{Channel, ChannelError};
-use crate::host::enrolment::tests::interception::start_tls_interceptor;
-use crate::host::enrolment::tests::real::TestProcess;
 use crate::host::enrolment::tls;
+use crate::server::tests::interception::start_tls_interceptor;
+use crate::server::tests::real::TestProcess;
 
 pub(super) fn connect_channel(address: &SocketAddr) -> Channel {
     Channel::connect(address, tls::build_client_config().unwrap(), ChannelTimeouts::default()).unwrap()

@@ -36,10 +36,7 @@ use crate::host::admin::service::{AdminService, Caller};
 use crate::host::admin::ssh_identity::SshKeySources;
 use crate::host::admin::store::ClusterApi;
 use crate::host::enrolment::channel::ChannelTimeouts;
-use crate::host::enrolment::tests::{
-    InMemoryConfigMaps, build_limits, real as fixture, start_loopback_server, wait_for_log_line,
-};
-use crate::host::enrolment::{issue, server};
+use crate::host::enrolment::issue;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::kubernetes::node_removal::RemovalLookup;
@@ -47,6 +44,10 @@ use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, random, wait};
+use crate::server;
+use crate::server::tests::{
+    InMemoryConfigMaps, build_limits, real as fixture, start_loopback_server, wait_for_log_line,
+};
 
 /// How long a test waits for an expected event.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,10 +10,10 @@ use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, UserSpec};
 
 use crate::host::admin::tests::*;
-use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::tests::join_machine;
 use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::node::keys;
+use crate::server::control_plane::EnrolmentServer;
+use crate::server::tests::join_machine;
 
 /// The addresses of the cluster's control planes, and what their clients need.
 struct RealCluster {

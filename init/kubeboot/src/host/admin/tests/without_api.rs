@@ -7,9 +7,9 @@ use protocol::enrolment::handshake_error::HandshakeError;
 use protocol::enrolment::message::Rejection;
 
 use crate::host::admin::tests::*;
-use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::tests::join_machine;
 use crate::host::kubernetes::api::RenewableApiClient;
+use crate::server::control_plane::EnrolmentServer;
+use crate::server::tests::join_machine;
 
 /// Restarts the agent while the API does not answer.
 fn restart_agent_without_api(cluster: &TestCluster) -> ControlPlaneAdmin {

@@ -20,12 +20,12 @@ use protocol::mesh::{AdminKeySet, NodeId};
 
 use crate::host::admin::tests::attacks::{connect_as_admin, connect_channel, receive_error, receive_rejection};
 use crate::host::admin::tests::*;
-use crate::host::enrolment::tests::interception::start_tls_interceptor;
-use crate::host::enrolment::worker::{WorkerServer, build_admin_lookup};
 use crate::host::error::HostError;
 use crate::host::files;
 use crate::host::mesh::disk;
 use crate::host::node::keys;
+use crate::server::tests::interception::start_tls_interceptor;
+use crate::server::worker::{WorkerServer, build_admin_lookup};
 
 /// A worker that serves admins, and its cluster.
 struct TestWorker {

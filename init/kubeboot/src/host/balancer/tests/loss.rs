@@ -16,10 +16,10 @@ use protocol::balancer::{BalancerView, ServerView};
 use serde_json::json;
 
 use crate::host::balancer::tests::*;
-use crate::host::enrolment::tests::real::{self, TestProcess};
 use crate::host::kubernetes::api::ApiClient;
 use crate::host::root::SystemRoot;
 use crate::host::{files, isolated_test, process};
+use crate::server::tests::real::{self, TestProcess};
 
 /// The balancer should reach another API server within this time after a machine lost its power.
 const RECOVERY_TARGET: Duration = Duration::from_secs(5);

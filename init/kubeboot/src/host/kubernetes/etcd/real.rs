@@ -6,10 +6,10 @@ use std::time::Duration;
 use model::{etcd, paths};
 use serde_json::{Value, json};
 
-use crate::host::enrolment::tests::real::{TestProcess, read_log_end, spawn_program};
 use crate::host::kubernetes::etcd::make_renames_durable;
 use crate::host::root::SystemRoot;
 use crate::host::{process, wait};
+use crate::server::tests::real::{TestProcess, read_log_end, spawn_program};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -8,9 +8,9 @@ use model::certificates::signing_request;
 use protocol::enrolment::decision::AdmissionQuery;
 
 use crate::host::enrolment::issue;
-use crate::host::enrolment::tests::real as fixture;
 use crate::host::kubernetes::node_removal::*;
 use crate::host::node::keys;
+use crate::server::tests::real as fixture;
 
 /// Port of the second API server.
 const SECOND_API_SERVER_PORT: u16 = fixture::API_PORT + 1;

@@ -10,11 +10,11 @@ use model::certificates::{CertificateSpec, profile};
 use model::paths;
 use protocol::admin::user::{UserRole, UserSpec};
 
-use crate::host::enrolment::tests::real as fixture;
 use crate::host::kubernetes::reconcile::*;
 use crate::host::node::keys::CertificateSigner;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, wait};
+use crate::server::tests::real as fixture;
 
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 const NODES_PATH: &str = "/api/v1/nodes";

@@ -6,8 +6,8 @@ use protocol::enrolment::sample::messages::modify_request;
 use protocol::enrolment::sample::world::decode;
 use protocol::enrolment::transcript::{SignatureLabel, Transcript};
 
-use crate::host::enrolment::tests::agent::network::{self, SourceAddresses};
-use crate::host::enrolment::tests::agent::*;
+use crate::server::tests::agent::network::{self, SourceAddresses};
+use crate::server::tests::agent::*;
 
 /// The number of attempts with each kind of token.
 const ATTEMPTS_PER_KIND: usize = 250;

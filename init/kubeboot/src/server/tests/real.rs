@@ -9,13 +9,13 @@ use model::plan::{self, ControlPlaneSpec};
 use model::settings::pinned::PinnedSettings;
 use model::{kubernetes, paths};
 
-use crate::host::enrolment::control_plane::EnrolmentServer;
-use crate::host::enrolment::tests::*;
 use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::node::ThisNode;
 use crate::host::node::node_files::{execute_steps, observe_node_files};
 use crate::host::root::SystemRoot;
 use crate::host::{files, wait};
+use crate::server::control_plane::EnrolmentServer;
+use crate::server::tests::*;
 
 /// The API server's port in tests. It is not the default, because this machine may run an API server of its own.
 pub(crate) const API_PORT: u16 = 16443;

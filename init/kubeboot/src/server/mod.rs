@@ -4,6 +4,13 @@
 //! Each connection is a task on the server's thread; `ConnectionLimiter` limits their number. Requests to the cluster
 //! and of admins block, so they run on the runtime's thread pool. An error or a panic ends one connection and nothing
 //! else.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it accepts connections")]
+
+pub mod control_plane;
+pub mod worker;
+
+#[cfg(test)]
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

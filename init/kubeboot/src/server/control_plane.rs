@@ -23,8 +23,8 @@ use tracing::{info, warn};
 use crate::host::admin::control_plane::ControlPlaneAdmin;
 use crate::host::admin::service::AdminService;
 use crate::host::enrolment::channel::ChannelTimeouts;
+use crate::host::enrolment::issue;
 use crate::host::enrolment::store::EnrolmentStore;
-use crate::host::enrolment::{issue, server};
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::RenewableApiClient;
 use crate::host::kubernetes::api::config_maps::ConfigMapApi;
@@ -33,6 +33,7 @@ use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, random, tcp};
+use crate::server;
 
 /// Serves admins, and admits machines after [`EnrolmentServer::open`].
 pub struct EnrolmentServer {

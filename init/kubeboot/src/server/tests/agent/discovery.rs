@@ -6,8 +6,8 @@ use model::hex::decode_hex;
 use protocol::discovery::{DiscoveryAnswer, DiscoveryKey, DiscoveryQuery, GROUP_IPV4, MESSAGE_LENGTH, PORT};
 use protocol::enrolment::PORT as ENROLMENT_PORT;
 
-use crate::host::enrolment::tests::agent::machine::ControlPlaneMachine;
-use crate::host::enrolment::tests::agent::*;
+use crate::server::tests::agent::machine::ControlPlaneMachine;
+use crate::server::tests::agent::*;
 
 /// A socket on the machine's network that sends queries.
 struct QuerySocket(UdpSocket);

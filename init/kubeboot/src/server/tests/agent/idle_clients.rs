@@ -5,8 +5,8 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::host::enrolment::tests::agent::network::{self, SourceAddresses};
-use crate::host::enrolment::tests::agent::*;
+use crate::server::tests::agent::network::{self, SourceAddresses};
+use crate::server::tests::agent::*;
 
 /// How a client occupies its connection.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -13,13 +13,14 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::chroot;
 use serde_json::{Value, json};
 
-use crate::host::enrolment::tests::agent::{network, *};
-use crate::host::enrolment::tests::real::{self, TestProcess};
 use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::kubernetes::health_checks;
 use crate::host::node::ThisNode;
 use crate::host::node::{node_files, renewal};
 use crate::host::root::SystemRoot;
+use crate::server::tests::agent::network;
+use crate::server::tests::agent::*;
+use crate::server::tests::real::{self, TestProcess};
 
 /// The path of the agent's program, as in the image.
 const KUBEBOOT_PATH: &str = "/usr/bin/kubeboot";

@@ -1,6 +1,6 @@
 //! Which machines the server admits, and what it records about them.
 
-use crate::host::enrolment::tests::*;
+use crate::server::tests::*;
 
 #[test]
 fn machine_joins_over_the_network_and_is_recorded() {

@@ -1,6 +1,6 @@
 //! Attackers between a joining machine and the server, and servers that pose as the cluster.
 
-use crate::host::enrolment::tests::*;
+use crate::server::tests::*;
 
 /// Starts a relay that terminates TLS on both sides and passes on every message unchanged.
 pub(crate) fn start_tls_interceptor(server: SocketAddr) -> SocketAddr {

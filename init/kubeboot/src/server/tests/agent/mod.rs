@@ -15,15 +15,15 @@ use idle_clients::IdleClients;
 use machine::ControlPlaneMachine;
 use network::SourceAddresses;
 
-use crate::host::enrolment::tests::*;
 use crate::host::{enrolment_client, isolated_test};
+use crate::server::tests::*;
 
 /// `ETCD=PATH KUBE_APISERVER=PATH KUBEBOOT=PATH cargo test -p kubeboot --lib enrolment::tests::agent -- --ignored
 /// --nocapture`. All three programs must be linked statically, as in a release.
 #[test]
 #[ignore = "needs etcd, kube-apiserver and kubeboot, and half a minute"]
 fn agent_withstands_attacks_over_the_network() {
-    let name = "host::enrolment::tests::agent::agent_withstands_attacks_over_the_network";
+    let name = "server::tests::agent::agent_withstands_attacks_over_the_network";
     isolated_test::run_in_namespaces(name, |folder| {
         let machine = ControlPlaneMachine::start(&folder);
         network::raise_open_file_limit();

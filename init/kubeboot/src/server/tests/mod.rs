@@ -37,11 +37,12 @@ use zeroize::Zeroizing;
 
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::store::EnrolmentStore;
-use crate::host::enrolment::{server, tls};
+use crate::host::enrolment::tls;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::log::capture_log;
 use crate::host::{clock, random, wait};
+use crate::server;
 
 /// Limits each step of a test.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);

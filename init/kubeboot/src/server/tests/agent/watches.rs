@@ -5,7 +5,7 @@ use model::kubernetes::addons::{admission, node_networks};
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use serde_json::{Value, json};
 
-use crate::host::enrolment::tests::agent::*;
+use crate::server::tests::agent::*;
 
 /// A fifth of the agent's resync interval.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 
-use crate::host::enrolment::tests::*;
+use crate::server::tests::*;
 
 #[test]
 fn machine_joins_despite_1000_idle_connections() {

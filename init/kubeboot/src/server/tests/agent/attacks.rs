@@ -12,12 +12,12 @@ use protocol::enrolment::sample::messages::{
 use protocol::enrolment::sample::world::decode;
 use protocol::enrolment::transcript::{SignatureLabel, Transcript, compute_hint};
 
-use crate::host::enrolment::tests::agent::machine::ControlPlaneMachine;
-use crate::host::enrolment::tests::agent::network::{self, SourceAddresses};
-use crate::host::enrolment::tests::agent::*;
-use crate::host::enrolment::tests::connections::check_sessions_are_not_resumed;
-use crate::host::enrolment::tests::interception::start_relay;
 use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
+use crate::server::tests::agent::machine::ControlPlaneMachine;
+use crate::server::tests::agent::network::{self, SourceAddresses};
+use crate::server::tests::agent::*;
+use crate::server::tests::connections::check_sessions_are_not_resumed;
+use crate::server::tests::interception::start_relay;
 
 const OTHER_CLUSTER_ERROR: &str = "it expects another cluster, or somebody intercepts the connection: its hint matches \
                                    no fingerprint of this cluster on this connection";
