@@ -2,6 +2,7 @@
 //!
 //! For the reading order and the invariants see `docs/architecture.md`.
 
+pub mod admin;
 pub mod agent;
 pub mod boot;
 pub mod cli;

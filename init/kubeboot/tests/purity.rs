@@ -16,6 +16,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/benches/balancer.rs",
     "init/kubeboot/benches/bootstrap.rs",
     "init/kubeboot/benches/staging.rs",
+    "init/kubeboot/src/admin/mod.rs",
     "init/kubeboot/src/host/mod.rs",
     "init/kubeboot/src/server/mod.rs",
     "init/kubeboot/tests/balancer.rs",

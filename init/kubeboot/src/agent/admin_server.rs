@@ -6,8 +6,8 @@ use std::time::Duration;
 use protocol::enrolment::PORT;
 use tracing::{info, warn};
 
+use crate::admin::output::Programs;
 use crate::agent::Agent;
-use crate::host::admin::output::Programs;
 use crate::host::clock;
 use crate::host::error::HostError;
 use crate::host::mesh::controller::MeshController;

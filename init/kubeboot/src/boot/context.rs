@@ -24,11 +24,10 @@ use protocol::enrolment::message::ConnectionPurpose;
 
 use crate::boot::download_remote_files;
 use crate::boot::reporter::{BootReporter, CommandError};
-use crate::host::admin::admin_cache;
 use crate::host::error::HostError;
 use crate::host::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::host::machine::sources;
-use crate::host::node::{joined_node_files, node_files, read_active_release, read_membership};
+use crate::host::node::{admin_cache, joined_node_files, node_files, read_active_release, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::wait::TimeoutError;
 use crate::host::{clock, files, systemd};

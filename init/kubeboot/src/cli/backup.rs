@@ -8,11 +8,11 @@ use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::objects::AdminListEntry;
 use serde_json::json;
 
+use crate::admin::output::AnswerWriter;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::admin::output::AnswerWriter;
 use crate::host::kubernetes::etcd::backup::RECIPIENT_KEY_TYPE;
 
 #[derive(Debug, clap::Args)]

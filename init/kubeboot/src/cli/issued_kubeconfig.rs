@@ -79,8 +79,8 @@ mod tests {
     use model::certificates::DAY;
     use protocol::admin::user::{UserRole, UserSpec, describe_admin_csr};
 
+    use crate::admin::tests::{ADA, TestCluster, read_mode};
     use crate::cli::issued_kubeconfig::*;
-    use crate::host::admin::tests::{ADA, TestCluster, read_mode};
     use crate::host::kubernetes::api::ApiClient;
 
     #[test]

@@ -6,9 +6,9 @@ use model::exit::Exit;
 use protocol::admin::AdminRequest;
 use serde_json::{Value, json};
 
+use crate::admin::output::{LineSink, SanitizedSink};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
-use crate::host::admin::output::{LineSink, SanitizedSink};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

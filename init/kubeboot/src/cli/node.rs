@@ -10,11 +10,11 @@ use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
 use protocol::admin::request::MAX_DRAIN_TIMEOUT;
 use serde_json::Value;
 
+use crate::admin::output::LineSink;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::admin::output::LineSink;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \

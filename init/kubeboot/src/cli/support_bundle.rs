@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use model::exit::Exit;
 use protocol::admin::AdminRequest;
 
+use crate::admin::output::AnswerWriter;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_text};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::admin::output::AnswerWriter;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

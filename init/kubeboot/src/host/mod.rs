@@ -1,7 +1,6 @@
 //! The only modules that access files, the network, processes, the clock and randomness.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "all input and output belongs here")]
 
-pub mod admin;
 pub mod balancer;
 pub mod clock;
 pub mod cluster_upgrade;

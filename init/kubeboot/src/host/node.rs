@@ -1,5 +1,6 @@
 //! This machine's records as a node: what earlier steps of this boot stored for later ones.
 
+pub mod admin_cache;
 pub mod execute;
 pub mod joined_node_files;
 pub mod keys;

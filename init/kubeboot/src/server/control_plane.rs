@@ -20,8 +20,8 @@ use protocol::enrolment::transcript::Exporter;
 use protocol::enrolment::{PORT, ServerKeys};
 use tracing::{info, warn};
 
-use crate::host::admin::control_plane::ControlPlaneAdmin;
-use crate::host::admin::service::AdminService;
+use crate::admin::control_plane::ControlPlaneAdmin;
+use crate::admin::service::AdminService;
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::issue;
 use crate::host::enrolment::store::EnrolmentStore;

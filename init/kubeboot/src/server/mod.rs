@@ -40,8 +40,8 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet, LocalSet};
 use tracing::{debug, info};
 
-use crate::host::admin::service::{AdminService, Caller};
-use crate::host::admin::session;
+use crate::admin::service::{AdminService, Caller};
+use crate::admin::session;
 use crate::host::clock;
 use crate::host::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;

@@ -17,9 +17,9 @@ use protocol::enrolment::server::{CertificateOrder, ServerContext, ServerRole, T
 use protocol::enrolment::transcript::Exporter;
 use protocol::enrolment::{PORT, ServerKeys};
 
-use crate::host::admin::output::Programs;
-use crate::host::admin::service::AdminService;
-use crate::host::admin::worker::{AdminLookup, WorkerAdmin};
+use crate::admin::output::Programs;
+use crate::admin::service::AdminService;
+use crate::admin::worker::{AdminLookup, WorkerAdmin};
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::issue;
 use crate::host::error::{Context, HostError};

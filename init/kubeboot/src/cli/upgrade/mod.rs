@@ -20,12 +20,12 @@ use protocol::admin::maintenance::{MaintenanceRequest, UpgradeMessage};
 use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde_json::json;
 
+use crate::admin::output::{AnswerSink, LineSink};
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;
 use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::admin::output::{AnswerSink, LineSink};
 use crate::host::upgrade::staging::{RangeReader, open_regular_file};
 use crate::host::{clock, wait};
 

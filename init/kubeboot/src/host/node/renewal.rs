@@ -10,12 +10,11 @@ use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::join_handshake::Credential;
 use protocol::mesh::MeshKey;
 
-use crate::host::admin::admin_cache;
 use crate::host::enrolment_client::{self, EnrolmentClient, list_known_servers};
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::MembershipReply;
 use crate::host::node::execute::EnrolmentResult;
-use crate::host::node::{ThisNode, joined_node_files, node_files};
+use crate::host::node::{ThisNode, admin_cache, joined_node_files, node_files};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
 

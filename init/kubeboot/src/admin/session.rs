@@ -8,8 +8,8 @@ use protocol::admin::frame::{Frame, RequestError, max_length};
 use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, exchange};
 use tracing::info;
 
-use crate::host::admin::output::AnswerSink;
-use crate::host::admin::service::{AdminService, Caller};
+use crate::admin::output::AnswerSink;
+use crate::admin::service::{AdminService, Caller};
 use crate::host::clock;
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 

@@ -19,9 +19,9 @@ use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::message::{ConnectionPurpose, Rejection};
 
-use crate::host::admin::known_clusters;
-use crate::host::admin::output::AnswerSink;
-use crate::host::admin::ssh_identity::{SshIdentity, SshKeySources};
+use crate::admin::known_clusters;
+use crate::admin::output::AnswerSink;
+use crate::admin::ssh_identity::{SshIdentity, SshKeySources};
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
 use crate::host::kubernetes::etcd::backup::MAX_BACKUP_LENGTH;
@@ -342,7 +342,7 @@ impl AdminConnection {
 mod tests {
     use protocol::admin::frame::Frame;
 
-    use crate::host::admin::client::*;
+    use crate::admin::client::*;
 
     /// Returns how many bytes of an endless answer the client accepts.
     fn count_accepted_bytes(request: &AdminRequest) -> u64 {

@@ -19,12 +19,11 @@ use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde_json::{Value, json};
 use tracing::info;
 
-use crate::host::admin::maintenance;
-use crate::host::admin::output::{self, AnswerSink, Programs};
-use crate::host::admin::recorded_admins::RecordedAdmins;
-use crate::host::admin::removal;
-use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
-use crate::host::admin::store::{AccountStore, ClusterApi, find_user_bindings};
+use crate::admin::output::{self, AnswerSink, Programs};
+use crate::admin::recorded_admins::RecordedAdmins;
+use crate::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
+use crate::admin::store::{AccountStore, ClusterApi, find_user_bindings};
+use crate::admin::{maintenance, removal};
 use crate::host::enrolment::issue;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};

@@ -21,9 +21,9 @@ use protocol::admin::maintenance::UpgradeMessage;
 use protocol::admin::{AbortError, RequestError};
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 
-use crate::host::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refuse, run_with_keepalives};
-use crate::host::admin::output::{AnswerSink, write_json};
-use crate::host::admin::service::Caller;
+use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refuse, run_with_keepalives};
+use crate::admin::output::{AnswerSink, write_json};
+use crate::admin::service::Caller;
 use crate::host::clock;
 use crate::host::cluster_upgrade::rollout::RolloutRequest;
 use crate::host::cluster_upgrade::store;

@@ -9,12 +9,11 @@ use protocol::admin::objects::{AdminListEntry, UserListEntry};
 use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, UserSpec};
 
-use crate::host::admin::admin_cache;
-use crate::host::admin::store::AccountStore;
-use crate::host::admin::tests::*;
+use crate::admin::store::AccountStore;
+use crate::admin::tests::*;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::kubernetes::api::ApiClient;
-use crate::host::node::keys;
+use crate::host::node::{admin_cache, keys};
 
 fn build_bob_spec(role: UserRole) -> UserSpec {
     let (name, groups) = ("bob".to_owned(), vec!["dev".to_owned()]);

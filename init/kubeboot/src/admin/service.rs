@@ -8,9 +8,9 @@ use model::certificates::UnixSeconds;
 use model::exit::Exit;
 use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS, RequestError};
 
-use crate::host::admin::output::{self, AnswerSink, Programs};
-use crate::host::admin::store::ClusterApi;
-use crate::host::admin::support_bundle;
+use crate::admin::output::{self, AnswerSink, Programs};
+use crate::admin::store::ClusterApi;
+use crate::admin::support_bundle;
 use crate::host::error::HostError;
 use crate::host::mesh::members_socket;
 use crate::host::process;

@@ -10,7 +10,7 @@ use protocol::admin::sample::serve_ssh_agent;
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep};
 use protocol::enrolment::message::{AdminProof as Proof, Message, Rejection, max_length};
 
-use crate::host::admin::tests::*;
+use crate::admin::tests::*;
 use crate::host::enrolment::channel::{Channel, ChannelError};
 use crate::host::enrolment::tls;
 use crate::server::tests::interception::start_tls_interceptor;

@@ -6,9 +6,9 @@ use model::certificates::UnixSeconds;
 use protocol::admin::worker_rejection::reject_on_worker;
 use protocol::admin::{AbortError, AdminRequest};
 
-use crate::host::admin::maintenance;
-use crate::host::admin::output::{self, AnswerSink, Programs};
-use crate::host::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
+use crate::admin::maintenance;
+use crate::admin::output::{self, AnswerSink, Programs};
+use crate::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
 use crate::host::enrolment_client;
 use crate::host::error::HostError;
 use crate::host::root::SystemRoot;

@@ -11,12 +11,12 @@ use protocol::admin::objects::{AdminObject, list_admins};
 use protocol::mesh::publish::KnownAdmins;
 use tracing::warn;
 
-use crate::host::admin::admin_cache;
-use crate::host::admin::store::AccountStore;
+use crate::admin::store::AccountStore;
 use crate::host::clock;
 use crate::host::error::HostError;
 use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::MeshStatusReader;
+use crate::host::node::admin_cache;
 use crate::host::root::SystemRoot;
 
 /// An API call that has failed after at least this time counts as hanging.
@@ -149,7 +149,7 @@ mod tests {
     use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
     use protocol::mesh::AdminKeySet;
 
-    use crate::host::admin::recorded_admins::*;
+    use crate::admin::recorded_admins::*;
     use crate::host::files;
 
     const ADA: u8 = 1;

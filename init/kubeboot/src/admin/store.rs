@@ -236,7 +236,7 @@ mod tests {
     use protocol::admin::user::{UserRole, UserSpec};
     use serde_json::json;
 
-    use crate::host::admin::store::*;
+    use crate::admin::store::*;
     use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
 
     #[test]

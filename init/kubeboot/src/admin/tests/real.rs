@@ -9,7 +9,7 @@ use protocol::admin::objects::{AdminListEntry, UserListEntry};
 use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, UserSpec};
 
-use crate::host::admin::tests::*;
+use crate::admin::tests::*;
 use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::node::keys;
 use crate::server::control_plane::EnrolmentServer;

@@ -120,7 +120,7 @@ mod tests {
 
     use protocol::admin::sample::public_line;
 
-    use crate::host::admin::admin_cache::*;
+    use crate::host::node::admin_cache::*;
     use crate::host::sample;
 
     const ADA: u8 = 1;

@@ -318,7 +318,7 @@ pub fn stream_program_output(
 
 #[cfg(test)]
 mod tests {
-    use crate::host::admin::output::*;
+    use crate::admin::output::*;
     use crate::host::files::power_cut::record_power_cuts;
     use crate::host::sample::create_test_machine;
 

@@ -29,12 +29,12 @@ use protocol::enrolment::transcript::Exporter;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::host::admin::client::{AdminClient, AdminConnection};
-use crate::host::admin::control_plane::ControlPlaneAdmin;
-use crate::host::admin::output::Programs;
-use crate::host::admin::service::{AdminService, Caller};
-use crate::host::admin::ssh_identity::SshKeySources;
-use crate::host::admin::store::ClusterApi;
+use crate::admin::client::{AdminClient, AdminConnection};
+use crate::admin::control_plane::ControlPlaneAdmin;
+use crate::admin::output::Programs;
+use crate::admin::service::{AdminService, Caller};
+use crate::admin::ssh_identity::SshKeySources;
+use crate::admin::store::ClusterApi;
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::issue;
 use crate::host::error::HostError;

@@ -12,8 +12,8 @@ use protocol::admin::redact::Redactor;
 use protocol::admin::{AbortError, RequestError};
 use serde_json::{Value, json};
 
-use crate::host::admin::output::{self, AnswerSink, Programs};
-use crate::host::admin::store::ClusterApi;
+use crate::admin::output::{self, AnswerSink, Programs};
+use crate::admin::store::ClusterApi;
 use crate::host::root::SystemRoot;
 use crate::host::{files, process};
 
@@ -194,7 +194,7 @@ fn summarize_leases(list: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::admin::support_bundle::*;
+    use crate::admin::support_bundle::*;
 
     #[test]
     fn private_key_across_the_cut_is_redacted() {

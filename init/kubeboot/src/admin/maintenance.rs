@@ -12,9 +12,9 @@ use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
 use protocol::admin::{AbortError, KEEPALIVE_INTERVAL, RequestError};
 use serde_json::json;
 
-use crate::host::admin::output::{AnswerSink, write_json};
-use crate::host::admin::service::Caller;
-use crate::host::admin::upgrade;
+use crate::admin::output::{AnswerSink, write_json};
+use crate::admin::service::Caller;
+use crate::admin::upgrade;
 use crate::host::cluster_upgrade::store;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, backup, snapshots};

@@ -1,7 +1,7 @@
 //! The admin API (`docs/admin-api.md`), and its client. Every node serves it on the network. A control plane also
 //! serves it to root on the machine itself.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it runs programs and connects to nodes")]
 
-pub mod admin_cache;
 pub mod client;
 pub mod control_plane;
 pub mod known_clusters;

@@ -18,8 +18,8 @@ use protocol::mesh::publish::{self, PublishedAdminKeys};
 use protocol::mesh::store::RecordStore;
 use protocol::mesh::{AdminKeySet, NodeId};
 
-use crate::host::admin::tests::attacks::{connect_as_admin, connect_channel, receive_error, receive_rejection};
-use crate::host::admin::tests::*;
+use crate::admin::tests::attacks::{connect_as_admin, connect_channel, receive_error, receive_rejection};
+use crate::admin::tests::*;
 use crate::host::error::HostError;
 use crate::host::files;
 use crate::host::mesh::disk;

@@ -6,7 +6,7 @@ use std::thread;
 use protocol::admin::sample::serve_ssh_agent;
 use protocol::enrolment::ssh::{SshReader, encode_strings};
 
-use crate::host::admin::tests::*;
+use crate::admin::tests::*;
 
 /// Made with `ssh-keygen -t rsa` for this test, and used nowhere.
 const RSA_PUBLIC_KEY: &str = "ssh-rsa \

@@ -6,7 +6,7 @@ use protocol::admin::request::Base64Bytes;
 use protocol::enrolment::handshake_error::HandshakeError;
 use protocol::enrolment::message::Rejection;
 
-use crate::host::admin::tests::*;
+use crate::admin::tests::*;
 use crate::host::kubernetes::api::RenewableApiClient;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::join_machine;

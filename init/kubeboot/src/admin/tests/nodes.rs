@@ -7,8 +7,8 @@ use model::exit::Exit;
 use model::node_removal::{self, RemovalProgress, RemovalStep};
 use model::token::NodeRole;
 
-use crate::host::admin::output::{AnswerSink, LineSink};
-use crate::host::admin::tests::*;
+use crate::admin::output::{AnswerSink, LineSink};
+use crate::admin::tests::*;
 use crate::host::files;
 use crate::host::kubernetes::node_removal::{NodeRemoval, RemovalStepError};
 
