@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use kubeboot::host::root::SystemRoot;
-use kubeboot::host::upgrade::staging::IncomingRelease;
+use kubeboot::release::staging::IncomingRelease;
 use model::release::ReleaseKeys;
 
 fn main() -> Result<(), Box<dyn Error>> {

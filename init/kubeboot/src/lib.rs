@@ -7,5 +7,6 @@ pub mod agent;
 pub mod boot;
 pub mod cli;
 pub mod host;
+pub mod release;
 pub mod server;
 pub mod supervisor;

@@ -18,6 +18,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/benches/staging.rs",
     "init/kubeboot/src/admin/mod.rs",
     "init/kubeboot/src/host/mod.rs",
+    "init/kubeboot/src/release/mod.rs",
     "init/kubeboot/src/server/mod.rs",
     "init/kubeboot/tests/balancer.rs",
     "init/kubeboot/tests/documents.rs",

@@ -23,9 +23,9 @@ use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::requests;
-use crate::host::upgrade::staging::lock_maintenance;
 use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use crate::host::{files, wait};
+use crate::release::staging::lock_maintenance;
 
 /// How long etcd must be without a quorum before a restore.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);

@@ -29,15 +29,15 @@ use crate::host::cluster_upgrade::rollout::RolloutRequest;
 use crate::host::cluster_upgrade::store;
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::{self};
-use crate::host::machine::releases;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::local_blocks::LocalBlocks;
-use crate::host::upgrade::release_store::ReleaseStore;
+use crate::host::upgrade::requests;
 use crate::host::upgrade::requests::{OpenSource, Rollback};
-use crate::host::upgrade::staging::{self, CopyError, IncomingRelease, RangeReader};
 use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
-use crate::host::upgrade::{requests, slot_table};
+use crate::release::local_blocks::LocalBlocks;
+use crate::release::release_store::ReleaseStore;
+use crate::release::staging::{self, CopyError, IncomingRelease, RangeReader};
+use crate::release::{releases, slot_table};
 
 pub(super) struct UpgradeRequest<'a> {
     pub(super) source: &'a ReleaseSource,

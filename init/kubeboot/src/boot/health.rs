@@ -23,10 +23,10 @@ use crate::host::kubernetes::api::RenewableApiClient;
 use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
-use crate::host::machine::releases;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, systemd, wait};
+use crate::release::releases;
 
 /// The pause between checks early in a boot. It is short, because the node is about to become Ready.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -11,7 +11,7 @@ use crate::host::error::{Context, HostError};
 use crate::host::files;
 use crate::host::kubernetes::etcd::backup;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::volume;
+use crate::release::volume;
 
 /// Leaves the machine as a founder that lacks only its own certificates. The pinned settings come last, so a boot
 /// after a power cut restores again.

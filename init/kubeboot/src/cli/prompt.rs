@@ -10,9 +10,10 @@ use crate::boot::CommandError;
 use crate::cli::init::{BootProgress, PrintNote};
 use crate::cli::{init, join};
 use crate::host::machine::console::Console;
-use crate::host::machine::{releases, sources};
+use crate::host::machine::sources;
 use crate::host::root::SystemRoot;
 use crate::host::{files, random};
+use crate::release::releases;
 
 /// The number of lines that the prompt reads before it gives up, because a serial line can produce endless noise.
 const MAX_LINES: usize = 1000;

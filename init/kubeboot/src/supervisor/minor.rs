@@ -13,7 +13,7 @@ use model::upgrade::trial::TrialOutcome;
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::snapshots;
 use crate::host::upgrade::observer::TrialObserver;
-use crate::host::upgrade::{slot_table, staging};
+use crate::release::{slot_table, staging};
 use crate::supervisor::Supervisor;
 use crate::supervisor::trial::LEASE_LOST;
 

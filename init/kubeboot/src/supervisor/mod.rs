@@ -29,12 +29,12 @@ use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::maintenance;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
-use crate::host::machine::{release_mount, releases};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::{ReleaseStore, StoredRelease};
 use crate::host::upgrade::supervisor_channel::{self, WakeSocket};
-use crate::host::upgrade::{probe_pod, processes, slot_table};
+use crate::host::upgrade::{probe_pod, processes};
 use crate::host::{clock, node};
+use crate::release::release_store::{ReleaseStore, StoredRelease};
+use crate::release::{release_mount, releases, slot_table};
 
 /// The pause while there is nothing to do. A request ends it.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);

@@ -19,13 +19,13 @@ use tracing::warn;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver};
 use crate::host::kubernetes::{maintenance, probe};
-use crate::host::machine::release_mount;
 use crate::host::node::{self, ThisNode};
 use crate::host::root::SystemRoot;
 use crate::host::upgrade::observer::{TrialObserver, read_last_message};
 use crate::host::upgrade::processes::{list_release_processes, stop_processes};
-use crate::host::upgrade::release_store::StoredRelease;
 use crate::host::{clock, files, process, systemd, wait};
+use crate::release::release_mount;
+use crate::release::release_store::StoredRelease;
 use crate::supervisor::Supervisor;
 
 /// The limit of one attempt at a step.

@@ -18,13 +18,12 @@ use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, snapshots};
 use crate::host::kubernetes::maintenance;
 use crate::host::kubernetes::node_removal::RemovalStepError;
-use crate::host::machine::release_mount;
 use crate::host::node::{self, ThisNode};
 use crate::host::upgrade::observer::{TrialObserver, read_last_message};
 use crate::host::upgrade::os_image::{Esp, write_os_image};
 use crate::host::upgrade::requests::Rollback;
-use crate::host::upgrade::{release_store, slot_table, staging};
 use crate::host::{clock, systemd, wait};
+use crate::release::{release_mount, release_store, slot_table, staging};
 use crate::supervisor::{Supervisor, swap};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -19,11 +19,11 @@ use tracing::{error, info, warn};
 use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
-use crate::host::machine::{mounts, release_mount, releases};
+use crate::host::machine::mounts;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::{MountRelease, ReleaseStore, StoredRelease};
-use crate::host::upgrade::slot_table;
 use crate::host::{clock, files};
+use crate::release::release_store::{MountRelease, ReleaseStore, StoredRelease};
+use crate::release::{release_mount, releases, slot_table};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}

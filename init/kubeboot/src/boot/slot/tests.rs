@@ -7,7 +7,7 @@ use model::slots::SlotEvent::{Commit, Condemn, Fail, Interrupt, RollBack, Schedu
 use crate::boot::slot::*;
 use crate::host::files::disk_space::with_free_bytes;
 use crate::host::files::power_cut::record_power_cuts;
-use crate::host::upgrade::sample::{TestMachine, build_release};
+use crate::release::sample::{TestMachine, build_release};
 
 fn boot(machine: &TestMachine) -> Result<ActiveRelease, HostError> {
     activate_release(&machine.root, &mut |release| Ok(release.file.clone()))

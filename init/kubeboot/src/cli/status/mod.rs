@@ -24,11 +24,11 @@ use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
 use crate::host::kubernetes::health_checks::HealthObserver;
-use crate::host::machine::releases;
 use crate::host::node::{ThisNode, renewal};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::{slot_table, supervisor_channel};
+use crate::host::upgrade::supervisor_channel;
 use crate::host::{clock, files, node, systemd};
+use crate::release::{releases, slot_table};
 
 #[derive(Debug, clap::Args)]
 #[command(

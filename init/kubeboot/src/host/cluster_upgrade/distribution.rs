@@ -33,14 +33,14 @@ use zeroize::Zeroizing;
 
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
-use crate::host::machine::releases::locate_release_file;
 use crate::host::mesh::tls::MeshTlsConfig;
 use crate::host::mesh::{members_socket, tls};
 use crate::host::node::keys;
 use crate::host::root::SystemRoot;
 use crate::host::runtime::build_runtime;
 use crate::host::tcp::{CLIENT_KEEPALIVE, open_connection};
-use crate::host::upgrade::staging::RangeReader;
+use crate::release::releases::locate_release_file;
+use crate::release::staging::RangeReader;
 
 const ALPN_PROTOCOL: &[u8] = b"kubeboot-distribution/1";
 const LIMITS: ConnectionLimits = ConnectionLimits { max_connections: 32, max_per_source: 4, burst: 32, per_second: 8 };
@@ -181,7 +181,7 @@ mod tests {
 
     use crate::host::cluster_upgrade::distribution::*;
     use crate::host::upgrade::requests::OpenSource;
-    use crate::host::upgrade::sample::{TestMachine, build_release};
+    use crate::release::sample::{TestMachine, build_release};
 
     /// Returns a node with build 2, and the result of asking it for that file.
     fn ask_node(is_member: fn(&SystemRoot, NodeId) -> bool) -> (TestMachine, Result<PeerDownload, HostError>) {

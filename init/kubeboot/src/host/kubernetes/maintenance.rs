@@ -12,8 +12,8 @@ use crate::host::kubernetes::node_removal::draining::{ApiNodePods, drain_node};
 use crate::host::kubernetes::reconcile;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::staging::lock_maintenance;
 use crate::host::{files, process};
+use crate::release::staging::lock_maintenance;
 
 /// Returns whether pods have another node to move to.
 pub fn has_other_nodes(root: &SystemRoot, this_node: &ThisNode) -> Result<bool, HostError> {

@@ -8,6 +8,4 @@ pub mod machine_id;
 pub mod mounts;
 pub mod oci;
 pub mod os;
-pub mod release_mount;
-pub mod releases;
 pub mod sources;

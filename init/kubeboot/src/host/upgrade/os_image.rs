@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file_system;
-use crate::host::machine::{disk, mounts, releases};
+use crate::host::machine::{disk, mounts};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::replace_link;
 use crate::host::{files, process};
+use crate::release::release_store::replace_link;
+use crate::release::releases;
 use model::paths;
 use model::release::TargetVersion;
 use model::upgrade::os_image::{BOOT_TRIES, BootEntry};

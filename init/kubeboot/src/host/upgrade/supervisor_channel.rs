@@ -9,10 +9,9 @@ use model::upgrade::status::{ReleaseStatus, UpgradeProgress};
 use tracing::warn;
 
 use crate::host::error::HostError;
-use crate::host::machine::releases;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::slot_table;
 use crate::host::{files, node};
+use crate::release::{releases, slot_table};
 
 /// The supervisor's end of [`paths::UPGRADE_SOCKET`].
 pub struct WakeSocket(UnixDatagram);

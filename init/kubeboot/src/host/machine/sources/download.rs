@@ -124,8 +124,8 @@ mod tests {
 
     #[test]
     fn release_download_trusts_the_extra_authorities() {
-        use crate::host::upgrade::download::{RANGE_TIMEOUT, ReleaseDownload};
-        use crate::host::upgrade::staging::RangeReader as _;
+        use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload};
+        use crate::release::staging::RangeReader as _;
         let (authority, mut settings) = (create_authority(), model::settings::Settings::default());
         for is_trusted in [false, true] {
             settings.registry.extra_cas.extend(is_trusted.then(|| authority.pem.clone()));

@@ -18,11 +18,11 @@ use nix::fcntl::Flock;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file;
-use crate::host::machine::releases::locate_release_file;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::local_blocks::LocalBlocks;
-use crate::host::upgrade::slot_table;
 use crate::host::{clock, files};
+use crate::release::local_blocks::LocalBlocks;
+use crate::release::releases::locate_release_file;
+use crate::release::slot_table;
 
 /// How many bytes are read, verified and written at once.
 const CHUNK_LENGTH: usize = if cfg!(test) { 4096 } else { 1 << 20 };

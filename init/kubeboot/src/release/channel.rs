@@ -7,10 +7,9 @@ use model::settings::Settings;
 
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
-use crate::host::machine::releases;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
-use crate::host::upgrade::slot_table;
+use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
+use crate::release::{releases, slot_table};
 
 pub struct ReleaseChannel {
     url: String,

@@ -14,8 +14,8 @@ use nix::libc;
 
 use crate::host::machine::mounts;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::release_store::StoredRelease;
 use crate::host::{files, process};
+use crate::release::release_store::StoredRelease;
 
 /// Longest time for creating or removing a loop device or a dm-verity target. veritysetup waits for udev, which is busy
 /// with all other devices at a boot.
@@ -197,7 +197,7 @@ fn path_to_str(path: &Path) -> io::Result<&str> {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::machine::release_mount::*;
+    use crate::release::release_mount::*;
 
     /// A device that counts the bytes that were read from it. It may have an unreadable block.
     struct FakeDevice {

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use crate::host::error::{Context, HostError};
 use crate::host::http;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
+use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
 
 /// Resolves `oci://HOST/NAME:TAG` or `oci://HOST/NAME@DIGEST` once, so that a tag which moves later changes nothing.
 /// The machine's `registry.mirrors` come first, as for container images.

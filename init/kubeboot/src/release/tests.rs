@@ -13,12 +13,12 @@ use sha2::{Digest as _, Sha256};
 
 use crate::host::files::power_cut::record_power_cuts;
 use crate::host::files::{self, disk_space};
-use crate::host::machine::releases::locate_release_file;
-use crate::host::upgrade::download::ReleaseDownload;
-use crate::host::upgrade::local_blocks::LocalBlocks;
-use crate::host::upgrade::oci::open_artifact;
-use crate::host::upgrade::sample::{TestMachine, build_release};
-use crate::host::upgrade::staging::{IncomingRelease, RangeReader, lock_maintenance};
+use crate::release::download::ReleaseDownload;
+use crate::release::local_blocks::LocalBlocks;
+use crate::release::oci::open_artifact;
+use crate::release::releases::locate_release_file;
+use crate::release::sample::{TestMachine, build_release};
+use crate::release::staging::{IncomingRelease, RangeReader, lock_maintenance};
 
 fn count_files(machine: &TestMachine) -> usize {
     files::list_directory(&machine.root.path(paths::RELEASES)).unwrap().len()

@@ -7,8 +7,8 @@ use std::time::Duration;
 use model::upgrade::source::VolumeFile;
 
 use crate::host::error::{Context, HostError};
-use crate::host::upgrade::staging::open_regular_file;
 use crate::host::{files, process};
+use crate::release::staging::open_regular_file;
 
 const MOUNT_POINT: &str = "/run/kubeboot/media";
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(45);

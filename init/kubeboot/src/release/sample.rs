@@ -9,9 +9,9 @@ use model::upgrade::UpgradeOptions;
 
 use crate::host::error::HostError;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::local_blocks::LocalBlocks;
-use crate::host::upgrade::slot_table;
-use crate::host::upgrade::staging::{self, IncomingRelease, RangeReader};
+use crate::release::local_blocks::LocalBlocks;
+use crate::release::slot_table;
+use crate::release::staging::{self, IncomingRelease, RangeReader};
 
 impl RangeReader for Vec<u8> {
     fn length(&mut self) -> io::Result<u64> {

@@ -15,11 +15,10 @@ use tracing::warn;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files;
-use crate::host::machine::releases;
-use crate::host::machine::releases::locate_release_file;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::slot_table;
-use crate::host::upgrade::staging::IncomingRelease;
+use crate::release::releases::locate_release_file;
+use crate::release::staging::IncomingRelease;
+use crate::release::{releases, slot_table};
 
 /// The releases on this machine, and what its OS image accepts.
 pub struct ReleaseStore {

@@ -11,8 +11,8 @@ use reqwest::{NoProxy, Proxy, StatusCode, Url, header};
 
 use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::staging::RangeReader;
 use crate::host::{http, wait};
+use crate::release::staging::RangeReader;
 
 /// How long one range may take, with all its attempts. The admin's client waits only a little longer for progress.
 pub const RANGE_TIMEOUT: Duration = Duration::from_secs(80);
