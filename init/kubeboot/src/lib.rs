@@ -10,3 +10,4 @@ pub mod host;
 pub mod release;
 pub mod server;
 pub mod supervisor;
+pub mod upgrade;

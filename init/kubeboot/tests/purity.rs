@@ -20,6 +20,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/host/mod.rs",
     "init/kubeboot/src/release/mod.rs",
     "init/kubeboot/src/server/mod.rs",
+    "init/kubeboot/src/upgrade/mod.rs",
     "init/kubeboot/tests/balancer.rs",
     "init/kubeboot/tests/documents.rs",
     "init/kubeboot/tests/firewall.rs",

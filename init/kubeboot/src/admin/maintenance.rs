@@ -15,17 +15,17 @@ use serde_json::json;
 use crate::admin::output::{AnswerSink, write_json};
 use crate::admin::service::Caller;
 use crate::admin::upgrade;
-use crate::host::cluster_upgrade::store;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, backup, snapshots};
 use crate::host::kubernetes::maintenance;
 use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::requests;
-use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use crate::host::{files, wait};
 use crate::release::staging::lock_maintenance;
+use crate::upgrade::cluster::store;
+use crate::upgrade::requests;
+use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 
 /// How long etcd must be without a quorum before a restore.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);

@@ -25,19 +25,19 @@ use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refus
 use crate::admin::output::{AnswerSink, write_json};
 use crate::admin::service::Caller;
 use crate::host::clock;
-use crate::host::cluster_upgrade::rollout::RolloutRequest;
-use crate::host::cluster_upgrade::store;
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::{self};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::requests;
-use crate::host::upgrade::requests::{OpenSource, Rollback};
-use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::release_store::ReleaseStore;
 use crate::release::staging::{self, CopyError, IncomingRelease, RangeReader};
 use crate::release::{releases, slot_table};
+use crate::upgrade::cluster::rollout::RolloutRequest;
+use crate::upgrade::cluster::store;
+use crate::upgrade::requests;
+use crate::upgrade::requests::{OpenSource, Rollback};
+use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 
 pub(super) struct UpgradeRequest<'a> {
     pub(super) source: &'a ReleaseSource,

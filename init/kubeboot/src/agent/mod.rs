@@ -29,7 +29,6 @@ use schedule::{AgentTask, Schedule};
 use tracing::{debug, error, info, warn};
 
 use crate::boot::health;
-use crate::host::cluster_upgrade::store::list_nodes;
 use crate::host::discovery::service::DuplicateClusterWarning;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::{ApiClient, ApiError, RenewableApiClient};
@@ -40,6 +39,7 @@ use crate::host::node::{ThisNode, renewal};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, systemd, wait};
 use crate::server::control_plane::EnrolmentServer;
+use crate::upgrade::cluster::store::list_nodes;
 
 /// After this time without an answer from any API server, the node asks a control plane for their addresses, and then
 /// again at this interval.

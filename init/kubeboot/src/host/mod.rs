@@ -3,7 +3,6 @@
 
 pub mod balancer;
 pub mod clock;
-pub mod cluster_upgrade;
 pub mod discovery;
 pub mod enrolment;
 pub mod enrolment_client;
@@ -28,5 +27,4 @@ pub(crate) mod sample;
 pub mod supervise;
 pub mod systemd;
 pub(crate) mod tcp;
-pub mod upgrade;
 pub mod wait;

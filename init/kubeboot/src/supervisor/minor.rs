@@ -12,10 +12,10 @@ use model::upgrade::trial::TrialOutcome;
 
 use crate::host::error::HostError;
 use crate::host::kubernetes::etcd::snapshots;
-use crate::host::upgrade::observer::TrialObserver;
 use crate::release::{slot_table, staging};
 use crate::supervisor::Supervisor;
 use crate::supervisor::trial::LEASE_LOST;
+use crate::upgrade::observer::TrialObserver;
 
 impl Supervisor {
     /// An error means that the step has to wait.

@@ -1,7 +1,7 @@
 //! `kubeboot supervise`: leads this machine's upgrades, from a staged release to a commit or a rollback.
 //!
 //! The supervisor runs from the OS image, so it survives every swap and no broken release can stop it. It takes its
-//! orders from the slot table, which `host/upgrade/requests.rs` changes for admins and for the cluster.
+//! orders from the slot table, which `upgrade/requests.rs` changes for admins and for the cluster.
 
 mod minor;
 mod os_image;
@@ -30,11 +30,11 @@ use crate::host::kubernetes::maintenance;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::supervisor_channel::{self, WakeSocket};
-use crate::host::upgrade::{probe_pod, processes};
 use crate::host::{clock, node};
 use crate::release::release_store::{ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
+use crate::upgrade::supervisor_channel::{self, WakeSocket};
+use crate::upgrade::{probe_pod, processes};
 
 /// The pause while there is nothing to do. A request ends it.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);

@@ -6,9 +6,9 @@ use model::slots::{Slot, SlotContent, SlotEvent, Slots};
 use model::upgrade::os_image::{BOOT_TRIES, OsImageTask};
 
 use crate::host::error::{Context, HostError};
-use crate::host::upgrade::os_image::Esp;
 use crate::host::{node, systemd};
 use crate::supervisor::Supervisor;
+use crate::upgrade::os_image::Esp;
 
 impl Supervisor {
     pub(super) fn run_os_image_task(&mut self, slots: &Slots, task: OsImageTask) -> Result<(), HostError> {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use model::exit::Exit;
 use tracing::error;
 
-use crate::host::upgrade::probe_pod;
+use crate::upgrade::probe_pod;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -21,12 +21,12 @@ use crate::host::kubernetes::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver
 use crate::host::kubernetes::{maintenance, probe};
 use crate::host::node::{self, ThisNode};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::observer::{TrialObserver, read_last_message};
-use crate::host::upgrade::processes::{list_release_processes, stop_processes};
 use crate::host::{clock, files, process, systemd, wait};
 use crate::release::release_mount;
 use crate::release::release_store::StoredRelease;
 use crate::supervisor::Supervisor;
+use crate::upgrade::observer::{TrialObserver, read_last_message};
+use crate::upgrade::processes::{list_release_processes, stop_processes};
 
 /// The limit of one attempt at a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);

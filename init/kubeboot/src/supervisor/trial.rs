@@ -13,18 +13,18 @@ use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome
 use protocol::admin::AbortError;
 use tracing::warn;
 
-use crate::host::cluster_upgrade::store::is_lease_lost;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::{self, snapshots};
 use crate::host::kubernetes::maintenance;
 use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::node::{self, ThisNode};
-use crate::host::upgrade::observer::{TrialObserver, read_last_message};
-use crate::host::upgrade::os_image::{Esp, write_os_image};
-use crate::host::upgrade::requests::Rollback;
 use crate::host::{clock, systemd, wait};
 use crate::release::{release_mount, release_store, slot_table, staging};
 use crate::supervisor::{Supervisor, swap};
+use crate::upgrade::cluster::store::is_lease_lost;
+use crate::upgrade::observer::{TrialObserver, read_last_message};
+use crate::upgrade::os_image::{Esp, write_os_image};
+use crate::upgrade::requests::Rollback;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a check must fail before a trial to count as broken before.

@@ -26,9 +26,9 @@ use crate::cli::{OutputFormat, output};
 use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::node::{ThisNode, renewal};
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::supervisor_channel;
 use crate::host::{clock, files, node, systemd};
 use crate::release::{releases, slot_table};
+use crate::upgrade::supervisor_channel;
 
 #[derive(Debug, clap::Args)]
 #[command(

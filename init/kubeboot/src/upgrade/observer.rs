@@ -20,10 +20,10 @@ use crate::host::error::HostError;
 use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::probe_pod::ProbePod;
-use crate::host::upgrade::processes::list_release_processes;
-use crate::host::upgrade::surroundings;
 use crate::host::{files, process, systemd};
+use crate::upgrade::probe_pod::ProbePod;
+use crate::upgrade::processes::list_release_processes;
+use crate::upgrade::surroundings;
 
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// The kubelet's limit. On a full node it would evict a user's pod to make room for the probe pod.
@@ -219,7 +219,7 @@ mod tests {
     use std::fs::File;
     use std::time::UNIX_EPOCH;
 
-    use crate::host::upgrade::observer::*;
+    use crate::upgrade::observer::*;
 
     #[test]
     fn logs_of_an_earlier_boot_give_no_restart_count() {

@@ -130,7 +130,7 @@ pub fn write_os_image(root: &SystemRoot, source: &Path, version: TargetVersion) 
 mod tests {
     use crate::host::files::power_cut::record_power_cuts;
     use crate::host::sample::create_test_machine;
-    use crate::host::upgrade::os_image::*;
+    use crate::upgrade::os_image::*;
 
     const OLD_IMAGE: TargetVersion = TargetVersion::OsImage(1);
     const NEW_IMAGE: TargetVersion = TargetVersion::OsImage(2);

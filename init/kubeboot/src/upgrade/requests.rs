@@ -3,13 +3,11 @@
 
 use std::fs::File;
 
-use crate::host::cluster_upgrade::store;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::etcd::snapshots;
 use crate::host::machine::disk::measure_disk_space;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use crate::host::{clock, node};
 use crate::release::channel::ReleaseChannel;
 use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload};
@@ -18,6 +16,8 @@ use crate::release::release_store::ReleaseStore;
 use crate::release::releases::locate_release_file;
 use crate::release::staging::{IncomingRelease, RangeReader};
 use crate::release::{oci, releases, slot_table, staging, volume};
+use crate::upgrade::cluster::store;
+use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use model::certificates::UnixSeconds;
 use model::etcd::snapshots::{SnapshotKind, parse_snapshot_number};
 use model::paths;

@@ -1,5 +1,7 @@
 //! The input and output of upgrades. `model::upgrade` decides, and `crate::supervisor` leads.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it observes processes and serves releases")]
 
+pub mod cluster;
 pub mod observer;
 pub mod os_image;
 pub mod probe_pod;

@@ -179,9 +179,9 @@ mod tests {
     use model::release::sample;
     use model::slots::Slot;
 
-    use crate::host::cluster_upgrade::distribution::*;
-    use crate::host::upgrade::requests::OpenSource;
     use crate::release::sample::{TestMachine, build_release};
+    use crate::upgrade::cluster::distribution::*;
+    use crate::upgrade::requests::OpenSource;
 
     /// Returns a node with build 2, and the result of asking it for that file.
     fn ask_node(is_member: fn(&SystemRoot, NodeId) -> bool) -> (TestMachine, Result<PeerDownload, HostError>) {

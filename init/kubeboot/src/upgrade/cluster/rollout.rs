@@ -3,16 +3,16 @@
 use std::convert::Infallible;
 
 use crate::host::clock;
-use crate::host::cluster_upgrade::store;
 use crate::host::error::{Context, HostError};
 use crate::host::kubernetes::api::ApiClient;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::upgrade::requests;
-use crate::host::upgrade::requests::OpenSource;
 use crate::release::channel::ReleaseChannel;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::{releases, staging};
+use crate::upgrade::cluster::store;
+use crate::upgrade::requests;
+use crate::upgrade::requests::OpenSource;
 use model::certificates::UnixSeconds;
 use model::cluster_upgrade::config::UpgradeConfig;
 use model::cluster_upgrade::object::UpgradeObject;
