@@ -4,8 +4,11 @@
 
 pub mod admin;
 pub mod agent;
+pub mod api_client;
 pub mod boot;
 pub mod cli;
+pub mod cluster;
+pub mod etcd;
 pub mod host;
 pub mod release;
 pub mod server;

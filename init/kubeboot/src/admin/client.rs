@@ -22,9 +22,9 @@ use protocol::enrolment::message::{ConnectionPurpose, Rejection};
 use crate::admin::known_clusters;
 use crate::admin::output::AnswerSink;
 use crate::admin::ssh_identity::{SshIdentity, SshKeySources};
+use crate::etcd::backup::MAX_BACKUP_LENGTH;
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
-use crate::host::kubernetes::etcd::backup::MAX_BACKUP_LENGTH;
 use crate::host::{clock, enrolment_client, random};
 
 /// Maximum number of messages that the client sends in one handshake.

@@ -12,9 +12,9 @@ use protocol::mesh::publish::KnownAdmins;
 use tracing::warn;
 
 use crate::admin::store::AccountStore;
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::clock;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::MeshStatusReader;
 use crate::host::node::admin_cache;
 use crate::host::root::SystemRoot;

@@ -7,7 +7,7 @@ use model::node_removal::{RemovalProgress, RemovalStep, plan_removal};
 use protocol::admin::{AbortError, RequestError};
 
 use crate::admin::output::AnswerSink;
-use crate::host::kubernetes::node_removal::{NodeRemoval, RemovalStepError};
+use crate::cluster::node_removal::{NodeRemoval, RemovalStepError};
 
 /// Removes a node. Its pods have `drain_timeout` to move to other nodes; with `None` they end with the node. The client
 /// learns of each step when it is done. While pods move, the sink decides at every `keepalive_interval` whether to

@@ -13,9 +13,9 @@ use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use serde_json::Value;
 use tracing::warn;
 
+use crate::api_client::config_maps::ConfigMapApi;
+use crate::api_client::{RenewableApiClient, fetch_api_servers};
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
-use crate::host::kubernetes::api::{RenewableApiClient, fetch_api_servers};
 
 /// Maximum number of attempts to change an object while others change it too.
 const MAX_ATTEMPTS: usize = 8;
@@ -237,7 +237,7 @@ mod tests {
     use serde_json::json;
 
     use crate::admin::store::*;
-    use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
 
     #[test]
     fn user_bindings_use_the_expected_api_paths() {

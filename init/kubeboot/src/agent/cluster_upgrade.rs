@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use crate::agent::watches;
 use crate::agent::watches::DependentTasks;
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::watch::WatchTarget;
+use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
-use crate::host::kubernetes::api::watch::WatchTarget;
-use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
 use crate::host::machine::disk::measure_disk_space;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;

@@ -8,9 +8,9 @@ use tracing::{info, warn};
 
 use crate::agent::schedule::AgentTask;
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
+use crate::api_client::{ApiError, fetch_api_servers};
+use crate::etcd::{self, MembershipReply};
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::{ApiError, fetch_api_servers};
-use crate::host::kubernetes::etcd::{self, MembershipReply};
 use crate::host::mesh::controller::MeshController;
 use crate::host::node::renewal;
 use crate::host::{clock, files};

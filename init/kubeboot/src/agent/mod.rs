@@ -28,11 +28,11 @@ use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use schedule::{AgentTask, Schedule};
 use tracing::{debug, error, info, warn};
 
+use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::boot::health;
+use crate::cluster::reconcile;
 use crate::host::discovery::service::DuplicateClusterWarning;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::{ApiClient, ApiError, RenewableApiClient};
-use crate::host::kubernetes::reconcile;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::mesh::controller::MeshController;
 use crate::host::node::{ThisNode, renewal};

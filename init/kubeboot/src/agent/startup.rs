@@ -14,11 +14,12 @@ use crate::agent::clock_watch::ClockWatch;
 use crate::agent::{
     Agent, FIRST_RENEWAL_DELAY, MAX_RETRY_PAUSE, MAX_STARTUP_RETRY_PAUSE, MIN_RETRY_PAUSE, NODE_READY_TIMEOUT,
 };
+use crate::api_client::ApiError;
+use crate::cluster::{health_checks, reconcile};
+use crate::etcd;
+use crate::etcd::MembershipReply;
 use crate::host::discovery::service;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::ApiError;
-use crate::host::kubernetes::etcd::MembershipReply;
-use crate::host::kubernetes::{etcd, health_checks, reconcile};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::mesh::controller::MeshController;
 use crate::host::node::ThisNode;

@@ -13,9 +13,9 @@ use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::info;
 
 use crate::agent::schedule::AgentTask;
-use crate::host::kubernetes::api::RenewableApiClient;
-use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
-use crate::host::kubernetes::api::watch::WatchTarget;
+use crate::api_client::RenewableApiClient;
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::watch::WatchTarget;
 use crate::host::{runtime, supervise, wait};
 
 /// Watches stop reading events while this many wait for the agent.

@@ -17,10 +17,10 @@ use protocol::admin::{key_line, objects};
 use serde::Serialize;
 use tracing::{error, warn};
 
+use crate::api_client::RenewableApiClient;
+use crate::cluster::health_checks::HealthObserver;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::RenewableApiClient;
-use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::node::ThisNode;

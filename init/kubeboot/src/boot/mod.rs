@@ -31,8 +31,8 @@ use protocol::discovery::{DiscoveredControlPlanes, DiscoveryKey, console_text as
 pub use remote_files::download_remote_files;
 pub use reporter::{BootReporter, CommandError};
 
+use crate::etcd::{self, snapshots};
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::etcd::{self, snapshots};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, os, sources};
 use crate::host::node::node_files;

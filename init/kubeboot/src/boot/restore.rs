@@ -7,9 +7,9 @@ use model::plan::record::NodeIdentity;
 use model::settings::pinned::PinnedSettings;
 
 use crate::boot::{BootReporter, CommandError};
+use crate::etcd::backup;
 use crate::host::error::{Context, HostError};
 use crate::host::files;
-use crate::host::kubernetes::etcd::backup;
 use crate::host::root::SystemRoot;
 use crate::release::volume;
 

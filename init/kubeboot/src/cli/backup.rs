@@ -13,7 +13,7 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::kubernetes::etcd::backup::RECIPIENT_KEY_TYPE;
+use crate::etcd::backup::RECIPIENT_KEY_TYPE;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \

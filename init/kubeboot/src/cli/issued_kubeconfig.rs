@@ -80,8 +80,8 @@ mod tests {
     use protocol::admin::user::{UserRole, UserSpec, describe_admin_csr};
 
     use crate::admin::tests::{ADA, TestCluster, read_mode};
+    use crate::api_client::ApiClient;
     use crate::cli::issued_kubeconfig::*;
-    use crate::host::kubernetes::api::ApiClient;
 
     #[test]
     fn kubeconfig_is_private_and_names_its_user() {

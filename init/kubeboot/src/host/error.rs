@@ -148,8 +148,8 @@ mod tests {
     use std::net::TcpListener;
     use std::time::Duration;
 
+    use crate::api_client::fake_server::{create_authority, create_client};
     use crate::host::error::*;
-    use crate::host::kubernetes::api::fake_server::{create_authority, create_client};
 
     #[test]
     fn cause_survives_context_and_advice() {

@@ -57,7 +57,7 @@ fn list_module_paths(name: &str) -> Vec<String> {
     match name {
         "" => vec!["kubeboot".to_owned()],
         "agent" => vec!["kubeboot::agent".to_owned()],
-        "api" => vec!["kubeboot::host::kubernetes::api".to_owned()],
+        "api" => vec!["kubeboot::api_client".to_owned()],
         "enrolment" => vec!["kubeboot::host::enrolment".to_owned(), "kubeboot::server".to_owned()],
         "mesh" => vec!["kubeboot::host::mesh".to_owned()],
         module => vec![format!("kubeboot::host::{module}")],
@@ -126,7 +126,7 @@ mod tests {
     fn log_level_applies_to_all_or_to_one_module() {
         let levels = parse_levels("warn,mesh=debug");
         assert!(levels.would_enable("kubeboot::host::mesh::driver", &Level::DEBUG));
-        assert!(!levels.would_enable("kubeboot::host::kubernetes::api", &Level::INFO));
+        assert!(!levels.would_enable("kubeboot::api_client", &Level::INFO));
         let levels = parse_levels("enrolment=debug");
         assert!(levels.would_enable("kubeboot::host::enrolment::store", &Level::DEBUG));
         assert!(levels.would_enable("kubeboot::server::control_plane", &Level::DEBUG));

@@ -13,7 +13,6 @@ pub mod framing;
 pub mod http;
 #[cfg(test)]
 pub(crate) mod isolated_test;
-pub mod kubernetes;
 pub mod log;
 pub mod machine;
 pub mod mesh;

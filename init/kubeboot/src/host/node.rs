@@ -21,9 +21,9 @@ use model::settings::{KubeProxyMode, NetworkBackend, Role, Settings};
 use model::slots::ActiveRelease;
 use serde::de::DeserializeOwned;
 
+use crate::api_client::{ApiClient, ApiError};
 use crate::host::error::{Context, HostError};
 use crate::host::files;
-use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::root::SystemRoot;
 
 /// The kubeconfig of the administrator whom RBAC can't lock out. It works from bootstrap on, before any role

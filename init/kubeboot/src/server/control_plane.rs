@@ -22,12 +22,12 @@ use tracing::{info, warn};
 
 use crate::admin::control_plane::ControlPlaneAdmin;
 use crate::admin::service::AdminService;
+use crate::api_client::RenewableApiClient;
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::issue;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::RenewableApiClient;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::MeshStatusReader;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;

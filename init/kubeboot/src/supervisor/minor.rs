@@ -10,8 +10,8 @@ use model::upgrade::minor::{MinorStep, MinorUpgrade};
 use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::TrialOutcome;
 
+use crate::etcd::snapshots;
 use crate::host::error::HostError;
-use crate::host::kubernetes::etcd::snapshots;
 use crate::release::{slot_table, staging};
 use crate::supervisor::Supervisor;
 use crate::supervisor::trial::LEASE_LOST;

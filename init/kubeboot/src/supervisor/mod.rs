@@ -25,8 +25,8 @@ use model::upgrade::status::{UpgradeProgress, suggest_fix};
 use model::upgrade::{SupervisorTask, choose_task};
 use tracing::{error, info, warn};
 
+use crate::cluster::maintenance;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::maintenance;
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::root::SystemRoot;

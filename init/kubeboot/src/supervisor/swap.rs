@@ -16,9 +16,9 @@ use model::upgrade::swap::{API_CLIENT_UNITS, SwapStep, plan_swap};
 use model::upgrade::trial::{Crash, MAX_CRASHES};
 use tracing::warn;
 
+use crate::cluster::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver};
+use crate::cluster::{maintenance, probe};
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver};
-use crate::host::kubernetes::{maintenance, probe};
 use crate::host::node::{self, ThisNode};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, process, systemd, wait};

@@ -13,10 +13,10 @@ use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome
 use protocol::admin::AbortError;
 use tracing::warn;
 
+use crate::cluster::maintenance;
+use crate::cluster::node_removal::RemovalStepError;
+use crate::etcd::{self, snapshots};
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::etcd::{self, snapshots};
-use crate::host::kubernetes::maintenance;
-use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::node::{self, ThisNode};
 use crate::host::{clock, systemd, wait};
 use crate::release::{release_mount, release_store, slot_table, staging};

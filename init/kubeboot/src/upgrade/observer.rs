@@ -14,10 +14,10 @@ use model::upgrade::swap::list_programs;
 use model::upgrade::trial::{Crash, MAX_CRASHES};
 use protocol::admin::redact::redact_line;
 
+use crate::cluster::health_checks::HealthObserver;
 use crate::host::enrolment::channel::{Channel, ChannelTimeouts};
 use crate::host::enrolment::tls;
 use crate::host::error::HostError;
-use crate::host::kubernetes::health_checks::HealthObserver;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, process, systemd};

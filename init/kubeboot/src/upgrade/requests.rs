@@ -3,8 +3,8 @@
 
 use std::fs::File;
 
+use crate::etcd::snapshots;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::etcd::snapshots;
 use crate::host::machine::disk::measure_disk_space;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, UdpSocket};
 use model::paths;
 use model::upgrade::surroundings::{DiskSpace, Surroundings};
 
+use crate::api_client::ApiClient;
+use crate::etcd;
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::ApiClient;
-use crate::host::kubernetes::etcd;
 use crate::host::machine::disk::measure_disk_space;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;

@@ -9,8 +9,8 @@ use model::token::NodeRole;
 
 use crate::admin::output::{AnswerSink, LineSink};
 use crate::admin::tests::*;
+use crate::cluster::node_removal::{NodeRemoval, RemovalStepError};
 use crate::host::files;
-use crate::host::kubernetes::node_removal::{NodeRemoval, RemovalStepError};
 
 /// The state of a simulated removal. Its pods move until the test sets `pods_moved`.
 #[derive(Default)]

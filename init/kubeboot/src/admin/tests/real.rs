@@ -10,7 +10,7 @@ use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, UserSpec};
 
 use crate::admin::tests::*;
-use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
+use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::host::node::keys;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::join_machine;

@@ -11,8 +11,8 @@ use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, U
 
 use crate::admin::store::AccountStore;
 use crate::admin::tests::*;
+use crate::api_client::ApiClient;
 use crate::host::enrolment::store::EnrolmentStore;
-use crate::host::kubernetes::api::ApiClient;
 use crate::host::node::{admin_cache, keys};
 
 fn build_bob_spec(role: UserRole) -> UserSpec {

@@ -7,7 +7,7 @@ use protocol::enrolment::handshake_error::HandshakeError;
 use protocol::enrolment::message::Rejection;
 
 use crate::admin::tests::*;
-use crate::host::kubernetes::api::RenewableApiClient;
+use crate::api_client::RenewableApiClient;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::join_machine;
 

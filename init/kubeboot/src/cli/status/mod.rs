@@ -23,7 +23,7 @@ use serde_json::Value;
 use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
-use crate::host::kubernetes::health_checks::HealthObserver;
+use crate::cluster::health_checks::HealthObserver;
 use crate::host::node::{ThisNode, renewal};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, node, systemd};

@@ -16,8 +16,8 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
+use crate::api_client::fake_server::{FakeAuthority, create_authority, issue_certificate};
 use crate::host::balancer::*;
-use crate::host::kubernetes::api::fake_server::{FakeAuthority, create_authority, issue_certificate};
 use crate::host::wait;
 
 const TEST_CONFIG: BalancerConfig = BalancerConfig {

@@ -18,8 +18,8 @@ use protocol::mesh::disk_format::FIRST_EPOCH;
 use tracing::warn;
 use zeroize::Zeroizing;
 
+use crate::api_client::{ApiClient, fetch_api_servers};
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::{ApiClient, fetch_api_servers};
 use crate::host::node::keys::{self, CertificateSigner};
 use crate::host::node::{ThisNode, mesh_key};
 use crate::host::root::SystemRoot;

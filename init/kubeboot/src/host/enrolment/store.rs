@@ -13,8 +13,8 @@ use protocol::enrolment::server::TransactionOutcome;
 use serde_json::Value;
 use tracing::warn;
 
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::random;
 
 /// Limits the requests of one admission. `AdmissionTransaction` needs far fewer.

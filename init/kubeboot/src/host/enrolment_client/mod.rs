@@ -25,11 +25,11 @@ use protocol::enrolment::join_handshake::{
 use rustls::ClientConfig;
 use zeroize::Zeroizing;
 
+use crate::etcd;
+use crate::etcd::MembershipReply;
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::tls;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::etcd;
-use crate::host::kubernetes::etcd::MembershipReply;
 use crate::host::node::execute::EnrolmentResult;
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::root::SystemRoot;

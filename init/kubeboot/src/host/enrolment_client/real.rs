@@ -10,10 +10,10 @@ use model::settings::{Role, Settings};
 use model::token::{NodeRole, Seed};
 use serde_json::{Value, json};
 
+use crate::api_client::watch::WatchTarget;
+use crate::api_client::{ApiClient, RenewableApiClient, fetch_api_servers};
+use crate::cluster::reconcile;
 use crate::host::enrolment_client::*;
-use crate::host::kubernetes::api::watch::WatchTarget;
-use crate::host::kubernetes::api::{ApiClient, RenewableApiClient, fetch_api_servers};
-use crate::host::kubernetes::reconcile;
 use crate::host::node::joined_node_files;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::real;

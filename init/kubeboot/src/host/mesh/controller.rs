@@ -13,8 +13,8 @@ use protocol::mesh::PORT;
 use protocol::mesh::gossip_key_refresh::{GossipKeyRefresh, is_isolated};
 use tracing::info;
 
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::publisher::RecordPublisher;
 use crate::host::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
 use crate::host::node::{ThisNode, mesh_key, renewal};

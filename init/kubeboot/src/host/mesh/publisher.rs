@@ -13,9 +13,9 @@ use protocol::mesh::publish::{ClusterFacts, PublishedAdminKeys};
 use protocol::mesh::{AdminKeySet, NodeId};
 use tracing::info;
 
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::clock;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::mesh::{MeshCommand, MeshHandle};
 
 /// Publishes the cluster's facts in the mesh. Its state lasts from one round to the next.

@@ -19,7 +19,7 @@ use protocol::mesh::{MeshKey, NodeId};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::host::kubernetes::api::config_maps::ConfigMapApi as _;
+use crate::api_client::config_maps::ConfigMapApi as _;
 use crate::host::log::capture_log;
 use crate::host::mesh::publisher::RecordPublisher;
 use crate::host::mesh::*;

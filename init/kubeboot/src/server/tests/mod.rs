@@ -35,11 +35,11 @@ use protocol::mesh::MeshKey;
 use rustls::{ClientConnection, Connection};
 use zeroize::Zeroizing;
 
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::enrolment::tls;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::config_maps::ConfigMapApi;
 use crate::host::log::capture_log;
 use crate::host::{clock, random, wait};
 use crate::server;

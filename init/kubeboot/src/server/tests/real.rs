@@ -9,7 +9,7 @@ use model::plan::{self, ControlPlaneSpec};
 use model::settings::pinned::PinnedSettings;
 use model::{kubernetes, paths};
 
-use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
+use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::host::node::ThisNode;
 use crate::host::node::node_files::{execute_steps, observe_node_files};
 use crate::host::root::SystemRoot;

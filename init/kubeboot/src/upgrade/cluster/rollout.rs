@@ -2,9 +2,9 @@
 
 use std::convert::Infallible;
 
+use crate::api_client::ApiClient;
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::ApiClient;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::release::channel::ReleaseChannel;

@@ -4,10 +4,11 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::cluster::maintenance;
+use crate::cluster::node_removal::RemovalStepError;
+use crate::etcd;
+use crate::etcd::snapshots;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::etcd::snapshots;
-use crate::host::kubernetes::node_removal::RemovalStepError;
-use crate::host::kubernetes::{etcd, maintenance};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::release::local_blocks::LocalBlocks;

@@ -1,8 +1,8 @@
 //! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
 
+use crate::api_client::ApiClient;
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::ApiClient;
-use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use model::cluster_upgrade::object;

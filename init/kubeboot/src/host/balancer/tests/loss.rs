@@ -15,8 +15,8 @@ use nix::sched::{CloneFlags, unshare};
 use protocol::balancer::{BalancerView, ServerView};
 use serde_json::json;
 
+use crate::api_client::ApiClient;
 use crate::host::balancer::tests::*;
-use crate::host::kubernetes::api::ApiClient;
 use crate::host::root::SystemRoot;
 use crate::host::{files, isolated_test, process};
 use crate::server::tests::real::{self, TestProcess};

@@ -60,7 +60,7 @@ mod tests {
     use serde_json::{Value, json};
     use sha2::{Digest, Sha256};
 
-    use crate::host::kubernetes::api::fake_server::{FakeAuthority, create_authority, issue_certificate};
+    use crate::api_client::fake_server::{FakeAuthority, create_authority, issue_certificate};
     use crate::host::machine::sources::download::*;
 
     const SETTINGS: &str = "role = 'init'";

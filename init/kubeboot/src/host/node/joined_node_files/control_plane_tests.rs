@@ -21,9 +21,9 @@ use protocol::enrolment::message::Grant;
 use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
+use crate::etcd;
 use crate::host::error::HostError;
 use crate::host::files::disk_space;
-use crate::host::kubernetes::etcd;
 use crate::host::node::execute::{EnrolmentResult, PlanExecutor};
 use crate::host::node::joined_node_files::observe_paths;
 use crate::host::node::keys::{self, CertificateSigner};

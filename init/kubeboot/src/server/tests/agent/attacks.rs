@@ -12,7 +12,7 @@ use protocol::enrolment::sample::messages::{
 use protocol::enrolment::sample::world::decode;
 use protocol::enrolment::transcript::{SignatureLabel, Transcript, compute_hint};
 
-use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::server::tests::agent::machine::ControlPlaneMachine;
 use crate::server::tests::agent::network::{self, SourceAddresses};
 use crate::server::tests::agent::*;

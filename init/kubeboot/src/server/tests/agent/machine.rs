@@ -13,8 +13,8 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::chroot;
 use serde_json::{Value, json};
 
-use crate::host::kubernetes::api::{ApiClient, RenewableApiClient};
-use crate::host::kubernetes::health_checks;
+use crate::api_client::{ApiClient, RenewableApiClient};
+use crate::cluster::health_checks;
 use crate::host::node::ThisNode;
 use crate::host::node::{node_files, renewal};
 use crate::host::root::SystemRoot;

@@ -6,10 +6,10 @@ use model::paths;
 use protocol::admin::AbortError;
 use serde_json::{Value, json};
 
+use crate::cluster::node_removal::RemovalStepError;
+use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
+use crate::cluster::reconcile;
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::node_removal::RemovalStepError;
-use crate::host::kubernetes::node_removal::draining::{ApiNodePods, drain_node};
-use crate::host::kubernetes::reconcile;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, process};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::{etcd, paths};
 use serde_json::{Value, json};
 
-use crate::host::kubernetes::etcd::make_renames_durable;
+use crate::etcd::make_renames_durable;
 use crate::host::root::SystemRoot;
 use crate::host::{process, wait};
 use crate::server::tests::real::{TestProcess, read_log_end, spawn_program};

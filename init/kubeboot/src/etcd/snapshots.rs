@@ -15,9 +15,9 @@ use model::plan::record::NodeIdentity;
 use model::preflight::format_size;
 use nix::fcntl::Flock;
 
+use crate::etcd::{format_client_url, format_peer_url};
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file_system;
-use crate::host::kubernetes::etcd::{format_client_url, format_peer_url};
 use crate::host::machine::disk::measure_disk_space;
 use crate::host::root::SystemRoot;
 use crate::host::tcp::check_port;
@@ -183,8 +183,8 @@ fn remove_folder(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use crate::etcd::snapshots::*;
     use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::kubernetes::etcd::snapshots::*;
     use crate::host::sample::create_test_machine;
 
     /// Writes the folder of an etcd member, without a flush.

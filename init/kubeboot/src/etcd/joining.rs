@@ -8,12 +8,12 @@ use model::etcd::{self, JoinStep, LEARNER_TIMEOUT, LocalMember, Member, MemberSt
 use model::paths;
 use model::plan::record::NodeIdentity;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files::directory_removal;
-use crate::host::kubernetes::etcd::{
+use crate::etcd::{
     EtcdApi, EtcdGateway, MembershipReply, find_healthy_member, format_client_url, format_peer_url,
     list_other_client_urls, save_endpoints, save_membership,
 };
+use crate::host::error::{Context, HostError};
+use crate::host::files::directory_removal;
 use crate::host::node::{observe, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, wait};

@@ -1,5 +1,6 @@
 //! Sends the requests that [`model::etcd`] decides on to etcd members, over etcd's JSON gateway. The client
 //! certificate is the one of the health probes.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it runs etcd and copies its data")]
 
 pub mod backup;
 mod data_directory;
@@ -20,8 +21,8 @@ use model::plan::record::{ApiEndpoints, NodeIdentity};
 use serde_json::Value;
 use tracing::info;
 
+use crate::api_client::{ApiClient, ApiError};
 use crate::host::error::{Context, HostError};
-use crate::host::kubernetes::api::{ApiClient, ApiError};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, systemd};

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use model::certificates::signing_request;
 use protocol::enrolment::decision::AdmissionQuery;
 
+use crate::cluster::node_removal::*;
 use crate::host::enrolment::issue;
-use crate::host::kubernetes::node_removal::*;
 use crate::host::node::keys;
 use crate::server::tests::real as fixture;
 

@@ -6,9 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use model::health::{self, ExpectedState, ObservedNode, ObservedPod, ObservedState, parse_node, parse_pods};
 use model::kubernetes::containerd::CONTAINER_STATE_DIR;
 
+use crate::api_client::{ApiClient, ApiError};
+use crate::cluster::probe;
 use crate::host::files;
-use crate::host::kubernetes::api::{ApiClient, ApiError};
-use crate::host::kubernetes::probe;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 
@@ -233,7 +233,7 @@ fn extract_failed_checks(body: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::kubernetes::health_checks::*;
+    use crate::cluster::health_checks::*;
 
     #[test]
     fn containers_of_this_boot_come_from_the_tmpfs() {

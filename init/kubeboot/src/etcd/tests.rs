@@ -6,9 +6,9 @@ use std::time::Duration;
 use model::console_text::ColorMode;
 use model::etcd::peers::{CONTROL_PLANE_QUERY_INTERVAL, SILENCE_TIMEOUT};
 
+use crate::etcd::joining::{EtcdJoin, RetryPause};
+use crate::etcd::*;
 use crate::host::error::HostError;
-use crate::host::kubernetes::etcd::joining::{EtcdJoin, RetryPause};
-use crate::host::kubernetes::etcd::*;
 use crate::host::node::read_membership;
 
 /// A simulated etcd cluster. Its clock advances by one second at each pause.

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use crate::host::kubernetes::api::fake_server::{
+use crate::api_client::fake_server::{
     create_authority, create_client, create_client_with_cluster_fields, start_server,
 };
-use crate::host::kubernetes::api::*;
+use crate::api_client::*;
 
 #[test]
 fn objects_are_applied_at_the_discovered_path() {

@@ -11,7 +11,7 @@ use reqwest::Method;
 use reqwest::header::ACCEPT;
 use serde::Deserialize;
 
-use crate::host::kubernetes::api::{ApiClient, ApiError, MAX_RESPONSE_SIZE, REQUEST_TIMEOUT};
+use crate::api_client::{ApiClient, ApiError, MAX_RESPONSE_SIZE, REQUEST_TIMEOUT};
 use crate::host::random;
 
 /// The server ends a watch after this many seconds, plus up to 255 so that nodes don't return at the same moment.
@@ -104,8 +104,8 @@ impl ApiClient {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
-    use crate::host::kubernetes::api::watch::*;
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+    use crate::api_client::watch::*;
 
     /// Watches a server that sends one event. Returns how often a change was reported.
     fn count_changes(event: Value, ignores_updates: bool) -> Result<usize, ApiError> {

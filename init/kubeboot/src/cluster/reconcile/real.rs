@@ -10,7 +10,7 @@ use model::certificates::{CertificateSpec, profile};
 use model::paths;
 use protocol::admin::user::{UserRole, UserSpec};
 
-use crate::host::kubernetes::reconcile::*;
+use crate::cluster::reconcile::*;
 use crate::host::node::keys::CertificateSigner;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, wait};

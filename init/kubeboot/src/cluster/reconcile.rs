@@ -9,8 +9,8 @@ use model::kubernetes::addons::{
 use model::kubernetes::network;
 use serde_json::{Value, json};
 
-use crate::host::kubernetes::api::config_maps::CONFIG_MAPS_PATH;
-use crate::host::kubernetes::api::{ApiClient, ApiError};
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::{ApiClient, ApiError};
 use crate::host::systemd;
 
 /// Leases of the control plane's components. Each one names the current leader.
@@ -247,9 +247,9 @@ mod real;
 mod tests {
     use model::plan::record::ApiEndpoints;
 
-    use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
-    use crate::host::kubernetes::api::fetch_api_servers;
-    use crate::host::kubernetes::reconcile::*;
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+    use crate::api_client::fetch_api_servers;
+    use crate::cluster::reconcile::*;
 
     fn make_config_map_addon(names: &[&str]) -> AddOn {
         let object = |name: &&str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});

@@ -14,9 +14,9 @@ use model::plan::record::NodeIdentity;
 use model::settings::shared::{self, SharedSettings};
 use zeroize::Zeroizing;
 
+use crate::etcd::snapshots::WorkFolder;
 use crate::host::error::{Context, HostError};
 use crate::host::files;
-use crate::host::kubernetes::etcd::snapshots::WorkFolder;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 
@@ -116,8 +116,8 @@ fn write_restored_keys(root: &SystemRoot, keys: &[(&str, u32, &[u8])]) -> Result
 
 #[cfg(test)]
 mod tests {
+    use crate::etcd::backup::*;
     use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::kubernetes::etcd::backup::*;
     use crate::host::sample::create_test_machine;
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! kubeboot makes few kinds of requests, so it needs no generated types: a manifest is data, and server-side apply
 //! accepts it as it is (Kubernetes API conventions; KEP-555).
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it is an HTTP client")]
 
 pub mod config_maps;
 pub mod watch;

@@ -58,7 +58,7 @@ mod tests {
     use std::io::Write;
     use std::net::TcpListener;
 
-    use crate::host::kubernetes::probe::*;
+    use crate::cluster::probe::*;
 
     #[test]
     fn http_status_and_body_are_returned() {

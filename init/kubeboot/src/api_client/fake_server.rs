@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use rustls::pki_types::PrivateKeyDer;
 
-use crate::host::kubernetes::api::*;
+use crate::api_client::*;
 
 /// A certificate authority that issues certificates for the server and its clients.
 pub(crate) struct FakeAuthority {

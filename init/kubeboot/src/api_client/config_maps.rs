@@ -4,8 +4,8 @@ use model::cluster_records::objects::NAMESPACE;
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use serde_json::{Value, json};
 
+use crate::api_client::{ApiError, RenewableApiClient};
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::{ApiError, RenewableApiClient};
 
 /// API path of the ConfigMaps.
 pub const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps";
@@ -81,8 +81,8 @@ mod tests {
 
     use model::cluster_records::objects;
 
-    use crate::host::kubernetes::api::config_maps::*;
-    use crate::host::kubernetes::api::fake_server::{create_authority, create_client, start_server};
+    use crate::api_client::config_maps::*;
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
 
     #[test]
     fn requests_match_snapshot_and_failed_changes_are_conflicts() {

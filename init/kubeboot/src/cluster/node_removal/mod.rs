@@ -20,10 +20,11 @@ use model::token::NodeRole;
 use protocol::admin::AbortError;
 use serde_json::json;
 
+use crate::api_client::{ApiClient, ApiError, RenewableApiClient, fetch_api_servers};
+use crate::cluster::reconcile;
+use crate::etcd;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::{ApiClient, ApiError, RenewableApiClient, fetch_api_servers};
-use crate::host::kubernetes::{etcd, reconcile};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, wait};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use model::node_removal::{Pod, build_eviction, select_pods_to_evict};
 use protocol::admin::AbortError;
 
+use crate::api_client::ApiClient;
+use crate::cluster::node_removal::RemovalStepError;
 use crate::host::error::HostError;
-use crate::host::kubernetes::api::ApiClient;
-use crate::host::kubernetes::node_removal::RemovalStepError;
 use crate::host::{clock, wait};
 
 /// Pause between two listings of the pods that remain.
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const API_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The pods of a node that is being drained, and a monotonic clock.
-pub(in crate::host::kubernetes) trait NodePods {
+pub(in crate::cluster) trait NodePods {
     /// Lists the pods that still have to leave.
     fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError>;
     /// Evicts a pod, or returns why it stays.
@@ -27,9 +27,9 @@ pub(in crate::host::kubernetes) trait NodePods {
 }
 
 /// The node's pods in the cluster's API.
-pub(in crate::host::kubernetes) struct ApiNodePods<'a> {
-    pub(in crate::host::kubernetes) api: &'a ApiClient,
-    pub(in crate::host::kubernetes) node: &'a str,
+pub(in crate::cluster) struct ApiNodePods<'a> {
+    pub(in crate::cluster) api: &'a ApiClient,
+    pub(in crate::cluster) node: &'a str,
 }
 
 impl NodePods for ApiNodePods<'_> {
@@ -64,7 +64,7 @@ impl NodePods for ApiNodePods<'_> {
 ///
 /// # Errors
 /// [`RemovalStepError`]: pods are left, with the last observed state, or `keep_alive` returned an error.
-pub(in crate::host::kubernetes) fn drain_node(
+pub(in crate::cluster) fn drain_node(
     pods: &dyn NodePods,
     limit: Duration,
     keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
@@ -146,7 +146,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use crate::host::kubernetes::node_removal::draining::*;
+    use crate::cluster::node_removal::draining::*;
 
     /// A node's pods, behind an API server with simulated delays.
     struct FakeNodePods {
