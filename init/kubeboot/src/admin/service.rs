@@ -12,9 +12,9 @@ use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
 use crate::admin::support_bundle;
 use crate::host::error::HostError;
-use crate::host::mesh::members_socket;
 use crate::host::process;
 use crate::host::root::SystemRoot;
+use crate::mesh::members_socket;
 
 /// Timeout of `kubeboot status`. Its health checks query every service of the node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use crate::admin::output::Programs;
 use crate::agent::Agent;
 use crate::host::clock;
 use crate::host::error::HostError;
-use crate::host::mesh::controller::MeshController;
+use crate::mesh::controller::MeshController;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::worker::{WorkerServer, build_admin_lookup};
 

@@ -11,9 +11,9 @@ use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::api_client::{ApiError, fetch_api_servers};
 use crate::etcd::{self, MembershipReply};
 use crate::host::error::HostError;
-use crate::host::mesh::controller::MeshController;
-use crate::host::node::renewal;
 use crate::host::{clock, files};
+use crate::mesh::controller::MeshController;
+use crate::renewal;
 
 /// The message after a successful query.
 const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API servers";

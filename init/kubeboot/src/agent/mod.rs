@@ -34,10 +34,11 @@ use crate::cluster::reconcile;
 use crate::host::discovery::service::DuplicateClusterWarning;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
-use crate::host::mesh::controller::MeshController;
-use crate::host::node::{ThisNode, renewal};
+use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, systemd, wait};
+use crate::mesh::controller::MeshController;
+use crate::renewal;
 use crate::server::control_plane::EnrolmentServer;
 use crate::upgrade::cluster::store::list_nodes;
 

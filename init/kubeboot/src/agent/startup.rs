@@ -16,16 +16,15 @@ use crate::agent::{
 };
 use crate::api_client::ApiError;
 use crate::cluster::{health_checks, reconcile};
-use crate::etcd;
 use crate::etcd::MembershipReply;
 use crate::host::discovery::service;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
-use crate::host::mesh::controller::MeshController;
 use crate::host::node::ThisNode;
-use crate::host::node::renewal;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, systemd, wait};
+use crate::mesh::controller::MeshController;
+use crate::{etcd, renewal};
 
 impl Agent<'_> {
     /// Starts the mesh in the background. Nothing waits for it.

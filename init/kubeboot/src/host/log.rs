@@ -59,7 +59,7 @@ fn list_module_paths(name: &str) -> Vec<String> {
         "agent" => vec!["kubeboot::agent".to_owned()],
         "api" => vec!["kubeboot::api_client".to_owned()],
         "enrolment" => vec!["kubeboot::host::enrolment".to_owned(), "kubeboot::server".to_owned()],
-        "mesh" => vec!["kubeboot::host::mesh".to_owned()],
+        "mesh" => vec!["kubeboot::mesh".to_owned()],
         module => vec![format!("kubeboot::host::{module}")],
     }
 }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn log_level_applies_to_all_or_to_one_module() {
         let levels = parse_levels("warn,mesh=debug");
-        assert!(levels.would_enable("kubeboot::host::mesh::driver", &Level::DEBUG));
+        assert!(levels.would_enable("kubeboot::mesh::driver", &Level::DEBUG));
         assert!(!levels.would_enable("kubeboot::api_client", &Level::INFO));
         let levels = parse_levels("enrolment=debug");
         assert!(levels.would_enable("kubeboot::host::enrolment::store", &Level::DEBUG));

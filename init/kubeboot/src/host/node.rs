@@ -7,7 +7,6 @@ pub mod keys;
 pub mod mesh_key;
 pub mod node_files;
 pub mod observe;
-pub mod renewal;
 
 use std::net::SocketAddr;
 

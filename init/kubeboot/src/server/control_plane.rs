@@ -28,11 +28,11 @@ use crate::host::enrolment::channel::ChannelTimeouts;
 use crate::host::enrolment::issue;
 use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
-use crate::host::mesh::MeshStatusReader;
 use crate::host::node::ThisNode;
 use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, random, tcp};
+use crate::mesh::MeshStatusReader;
 use crate::server;
 
 /// Serves admins, and admits machines after [`EnrolmentServer::open`].

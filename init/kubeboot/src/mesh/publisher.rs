@@ -16,7 +16,7 @@ use tracing::info;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::clock;
 use crate::host::error::HostError;
-use crate::host::mesh::{MeshCommand, MeshHandle};
+use crate::mesh::{MeshCommand, MeshHandle};
 
 /// Publishes the cluster's facts in the mesh. Its state lasts from one round to the next.
 #[derive(Debug, Default)]

@@ -15,8 +15,8 @@ use zeroize::Zeroizing;
 
 use crate::host::clock;
 use crate::host::framing::ChannelError;
-use crate::host::mesh::stream::{HandshakeResult, StreamEvent, StreamTask, accept_peer, connect_to_peer};
-use crate::host::mesh::tls::MeshTlsConfig;
+use crate::mesh::stream::{HandshakeResult, StreamEvent, StreamTask, accept_peer, connect_to_peer};
+use crate::mesh::tls::MeshTlsConfig;
 
 /// Limits on streams that other nodes open: how many at once, and how fast. The mesh itself accepts twelve.
 const CONNECTION_LIMITS: ConnectionLimits =
@@ -168,8 +168,8 @@ mod tests {
     use protocol::mesh::sync::MAX_MESSAGE;
     use tokio::net::TcpListener;
 
-    use crate::host::mesh::streams::*;
     use crate::host::node::keys::{self, Ed25519Key};
+    use crate::mesh::streams::*;
 
     const OPENED: StreamId = StreamId(u64::MAX);
 

@@ -16,8 +16,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
 use crate::host::framing::{ChannelError, read_message, write_message};
-use crate::host::mesh::tls;
 use crate::host::tcp::{Keepalive, open_connection};
+use crate::mesh::tls;
 
 /// Timeout for the TCP and TLS handshakes together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -27,16 +27,16 @@ use zeroize::Zeroizing;
 
 use crate::host::enrolment::issue;
 use crate::host::error::{Context, HostError};
-use crate::host::mesh::members_socket::MembersSocket;
-use crate::host::mesh::signer::RecordSigner;
-use crate::host::mesh::stream::StreamEvent;
-use crate::host::mesh::streams::MeshStreams;
-use crate::host::mesh::tls::MeshTlsConfig;
-use crate::host::mesh::{DriverConfig, MeshCommand, SharedState, disk};
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::node::mesh_key;
 use crate::host::runtime::sleep_until;
 use crate::host::{clock, files, random};
+use crate::mesh::members_socket::MembersSocket;
+use crate::mesh::signer::RecordSigner;
+use crate::mesh::stream::StreamEvent;
+use crate::mesh::streams::MeshStreams;
+use crate::mesh::tls::MeshTlsConfig;
+use crate::mesh::{DriverConfig, MeshCommand, SharedState, disk};
 
 /// Maximum time between two checks whether records are still valid.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -430,7 +430,7 @@ fn format_node_id(id: &NodeId) -> String {
 mod tests {
     use protocol::mesh::AdminKeySet;
 
-    use crate::host::mesh::driver::*;
+    use crate::mesh::driver::*;
 
     #[test]
     fn admins_are_checked_again_when_their_first_record_expires() {

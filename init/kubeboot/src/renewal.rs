@@ -1,4 +1,5 @@
 //! Renews certificates and other files of a running node, and restarts static pods that read them only at startup.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads certificates")]
 
 use model::certificates::expiry::CertificateStatus;
 use model::certificates::{LeafCertificate, UnixSeconds};
@@ -235,7 +236,7 @@ pub fn has_name_servers(root: &SystemRoot) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::node::renewal::*;
+    use crate::renewal::*;
     use crate::server::tests::real;
 
     #[test]

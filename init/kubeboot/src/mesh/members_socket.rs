@@ -137,7 +137,7 @@ fn is_state_readable(root: &SystemRoot) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::mesh::members_socket::*;
+    use crate::mesh::members_socket::*;
 
     #[test]
     fn missing_agent_is_reported_only_on_a_node() {

@@ -15,11 +15,12 @@ use tracing::info;
 
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::error::HostError;
-use crate::host::mesh::publisher::RecordPublisher;
-use crate::host::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
-use crate::host::node::{ThisNode, mesh_key, renewal};
+use crate::host::node::{ThisNode, mesh_key};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, enrolment_client, random};
+use crate::mesh::publisher::RecordPublisher;
+use crate::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
+use crate::renewal;
 
 /// How often to look up the control planes' names while other members answer. The mesh itself needs no names
 /// then.

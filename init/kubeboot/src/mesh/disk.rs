@@ -173,8 +173,8 @@ mod tests {
     use protocol::mesh::{AdminKeySet, NodeId};
 
     use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::mesh::disk::*;
     use crate::host::sample::create_test_machine;
+    use crate::mesh::disk::*;
 
     fn build_file_versions(inode: u64) -> Vec<FileVersion> {
         vec![(PathBuf::from("a.record"), inode, 1, 0)]

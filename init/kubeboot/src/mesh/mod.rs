@@ -1,5 +1,6 @@
 //! Runs the mesh on a real machine: one thread of the agent connects the protocol of [`protocol::mesh`] to UDP, TLS
 //! streams and files. After an error or a panic, only the mesh restarts; the rest of the agent keeps running.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it has the sockets of the mesh")]
 
 pub mod controller;
 pub mod disk;
@@ -29,11 +30,11 @@ use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
 use crate::host::error::{Context, HostError};
-use crate::host::mesh::driver::{DriverExit, MeshDriver};
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::runtime::{build_runtime, spawn_thread};
 use crate::host::{clock, supervise};
+use crate::mesh::driver::{DriverExit, MeshDriver};
 
 /// Maximum number of queued commands. Further ones are dropped; the agent sends them again in its next round.
 const MAX_QUEUED_COMMANDS: usize = 32;
