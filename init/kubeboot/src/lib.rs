@@ -8,6 +8,7 @@ pub mod api_client;
 pub mod boot;
 pub mod cli;
 pub mod cluster;
+pub mod enrolment;
 pub mod etcd;
 pub mod host;
 pub mod mesh;

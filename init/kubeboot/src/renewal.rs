@@ -11,8 +11,8 @@ use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::join_handshake::Credential;
 use protocol::mesh::MeshKey;
 
+use crate::enrolment::client::{self as enrolment_client, EnrolmentClient, list_known_servers};
 use crate::etcd::MembershipReply;
-use crate::host::enrolment_client::{self, EnrolmentClient, list_known_servers};
 use crate::host::error::HostError;
 use crate::host::node::execute::EnrolmentResult;
 use crate::host::node::{ThisNode, admin_cache, joined_node_files, node_files};

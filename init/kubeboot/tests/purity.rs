@@ -19,6 +19,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/admin/mod.rs",
     "init/kubeboot/src/api_client/mod.rs",
     "init/kubeboot/src/cluster/mod.rs",
+    "init/kubeboot/src/enrolment/mod.rs",
     "init/kubeboot/src/etcd/mod.rs",
     "init/kubeboot/src/host/mod.rs",
     "init/kubeboot/src/mesh/mod.rs",

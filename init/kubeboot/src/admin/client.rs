@@ -22,10 +22,10 @@ use protocol::enrolment::message::{ConnectionPurpose, Rejection};
 use crate::admin::known_clusters;
 use crate::admin::output::AnswerSink;
 use crate::admin::ssh_identity::{SshIdentity, SshKeySources};
+use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
+use crate::enrolment::{client as enrolment_client, tls};
 use crate::etcd::backup::MAX_BACKUP_LENGTH;
-use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
-use crate::host::enrolment::tls;
-use crate::host::{clock, enrolment_client, random};
+use crate::host::{clock, random};
 
 /// Maximum number of messages that the client sends in one handshake.
 const MAX_HANDSHAKE_MESSAGES: usize = 4;

@@ -9,7 +9,7 @@ use protocol::admin::{AbortError, AdminRequest};
 use crate::admin::maintenance;
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
-use crate::host::enrolment_client;
+use crate::enrolment::client as enrolment_client;
 use crate::host::error::HostError;
 use crate::host::root::SystemRoot;
 

@@ -19,7 +19,7 @@ use tracing::{error, warn};
 
 use crate::api_client::RenewableApiClient;
 use crate::cluster::health_checks::HealthObserver;
-use crate::host::enrolment::store::EnrolmentStore;
+use crate::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;

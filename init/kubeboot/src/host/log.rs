@@ -58,7 +58,7 @@ fn list_module_paths(name: &str) -> Vec<String> {
         "" => vec!["kubeboot".to_owned()],
         "agent" => vec!["kubeboot::agent".to_owned()],
         "api" => vec!["kubeboot::api_client".to_owned()],
-        "enrolment" => vec!["kubeboot::host::enrolment".to_owned(), "kubeboot::server".to_owned()],
+        "enrolment" => vec!["kubeboot::enrolment".to_owned(), "kubeboot::server".to_owned()],
         "mesh" => vec!["kubeboot::mesh".to_owned()],
         module => vec![format!("kubeboot::host::{module}")],
     }
@@ -128,7 +128,7 @@ mod tests {
         assert!(levels.would_enable("kubeboot::mesh::driver", &Level::DEBUG));
         assert!(!levels.would_enable("kubeboot::api_client", &Level::INFO));
         let levels = parse_levels("enrolment=debug");
-        assert!(levels.would_enable("kubeboot::host::enrolment::store", &Level::DEBUG));
+        assert!(levels.would_enable("kubeboot::enrolment::store", &Level::DEBUG));
         assert!(levels.would_enable("kubeboot::server::control_plane", &Level::DEBUG));
         let levels = parse_levels("debug");
         assert!(levels.would_enable("kubeboot::agent", &Level::DEBUG) && !levels.would_enable("h2", &Level::INFO));

@@ -4,8 +4,6 @@
 pub mod balancer;
 pub mod clock;
 pub mod discovery;
-pub mod enrolment;
-pub mod enrolment_client;
 pub mod environment;
 pub mod error;
 pub mod files;

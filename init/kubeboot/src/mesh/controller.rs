@@ -14,10 +14,11 @@ use protocol::mesh::gossip_key_refresh::{GossipKeyRefresh, is_isolated};
 use tracing::info;
 
 use crate::api_client::config_maps::ConfigMapApi;
+use crate::enrolment::client as enrolment_client;
 use crate::host::error::HostError;
 use crate::host::node::{ThisNode, mesh_key};
 use crate::host::root::SystemRoot;
-use crate::host::{clock, enrolment_client, random};
+use crate::host::{clock, random};
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
 use crate::renewal;

@@ -25,7 +25,7 @@ use tokio::sync::mpsc::Receiver;
 use tracing::{debug, info};
 use zeroize::Zeroizing;
 
-use crate::host::enrolment::issue;
+use crate::enrolment::issue;
 use crate::host::error::{Context, HostError};
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::node::mesh_key;

@@ -7,7 +7,7 @@ use protocol::mesh::publish::{RECORD_KEY_LIFETIME, UnsignedRecord, certify_recor
 use protocol::mesh::record::SignerCertificate;
 use protocol::mesh::{NodeId, Record};
 
-use crate::host::enrolment::issue;
+use crate::enrolment::issue;
 use crate::host::error::HostError;
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::root::SystemRoot;

@@ -239,7 +239,7 @@ mod tests {
     async fn client_without_a_node_key_is_rejected() {
         let ((mut one, _), (mut two, two_id)) = (create_node(), create_node());
         // The enrolment client has no key of its own and accepts certificates.
-        one.tls.client = crate::host::enrolment::tls::build_client_config().unwrap();
+        one.tls.client = crate::enrolment::tls::build_client_config().unwrap();
         connect_pair(&mut one, two_id, &mut two).await;
         assert!(matches!(await_event(&mut two).await, StreamEvent::Closed));
     }

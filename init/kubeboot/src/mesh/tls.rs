@@ -17,7 +17,7 @@ use rustls::{
     SignatureScheme, version,
 };
 
-use crate::host::enrolment::tls::build_crypto_provider;
+use crate::enrolment::tls::build_crypto_provider;
 use crate::host::error::{Context, HostError};
 
 /// The protocol name that both sides negotiate (ALPN, RFC 7301).

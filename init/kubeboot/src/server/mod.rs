@@ -42,9 +42,9 @@ use tracing::{debug, info};
 
 use crate::admin::service::{AdminService, Caller};
 use crate::admin::session;
+use crate::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
+use crate::enrolment::tls;
 use crate::host::clock;
-use crate::host::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
-use crate::host::enrolment::tls;
 use crate::host::error::{Context, HostError};
 use crate::host::runtime::{build_runtime, run_blocking, spawn_thread};
 

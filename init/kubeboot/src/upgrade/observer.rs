@@ -15,8 +15,8 @@ use model::upgrade::trial::{Crash, MAX_CRASHES};
 use protocol::admin::redact::redact_line;
 
 use crate::cluster::health_checks::HealthObserver;
-use crate::host::enrolment::channel::{Channel, ChannelTimeouts};
-use crate::host::enrolment::tls;
+use crate::enrolment::channel::{Channel, ChannelTimeouts};
+use crate::enrolment::tls;
 use crate::host::error::HostError;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;

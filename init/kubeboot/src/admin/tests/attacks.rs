@@ -11,8 +11,8 @@ use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep
 use protocol::enrolment::message::{AdminProof as Proof, Message, Rejection, max_length};
 
 use crate::admin::tests::*;
-use crate::host::enrolment::channel::{Channel, ChannelError};
-use crate::host::enrolment::tls;
+use crate::enrolment::channel::{Channel, ChannelError};
+use crate::enrolment::tls;
 use crate::server::tests::interception::start_tls_interceptor;
 use crate::server::tests::real::TestProcess;
 

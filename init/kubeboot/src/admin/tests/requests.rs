@@ -12,7 +12,7 @@ use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, U
 use crate::admin::store::AccountStore;
 use crate::admin::tests::*;
 use crate::api_client::ApiClient;
-use crate::host::enrolment::store::EnrolmentStore;
+use crate::enrolment::store::EnrolmentStore;
 use crate::host::node::{admin_cache, keys};
 
 fn build_bob_spec(role: UserRole) -> UserSpec {

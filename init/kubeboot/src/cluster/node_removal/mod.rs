@@ -22,8 +22,8 @@ use serde_json::json;
 
 use crate::api_client::{ApiClient, ApiError, RenewableApiClient, fetch_api_servers};
 use crate::cluster::reconcile;
+use crate::enrolment::store::EnrolmentStore;
 use crate::etcd;
-use crate::host::enrolment::store::EnrolmentStore;
 use crate::host::error::HostError;
 use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;

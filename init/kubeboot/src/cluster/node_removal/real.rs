@@ -8,7 +8,7 @@ use model::certificates::signing_request;
 use protocol::enrolment::decision::AdmissionQuery;
 
 use crate::cluster::node_removal::*;
-use crate::host::enrolment::issue;
+use crate::enrolment::issue;
 use crate::host::node::keys;
 use crate::server::tests::real as fixture;
 

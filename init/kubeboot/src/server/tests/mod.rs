@@ -36,9 +36,9 @@ use rustls::{ClientConnection, Connection};
 use zeroize::Zeroizing;
 
 use crate::api_client::config_maps::ConfigMapApi;
-use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
-use crate::host::enrolment::store::EnrolmentStore;
-use crate::host::enrolment::tls;
+use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
+use crate::enrolment::store::EnrolmentStore;
+use crate::enrolment::tls;
 use crate::host::error::HostError;
 use crate::host::log::capture_log;
 use crate::host::{clock, random, wait};

@@ -1,5 +1,5 @@
 //! Brings the files of a joined node into the desired state: observes them, and executes the steps of the plan. Some
-//! steps need a control plane's grant, which the [`EnrolmentClient`](crate::host::enrolment_client::EnrolmentClient)
+//! steps need a control plane's grant, which the [`EnrolmentClient`](crate::enrolment::client::EnrolmentClient)
 //! requests.
 
 use std::time::Duration;

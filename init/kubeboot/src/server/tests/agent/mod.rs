@@ -15,7 +15,8 @@ use idle_clients::IdleClients;
 use machine::ControlPlaneMachine;
 use network::SourceAddresses;
 
-use crate::host::{enrolment_client, isolated_test};
+use crate::enrolment::client as enrolment_client;
+use crate::host::isolated_test;
 use crate::server::tests::*;
 
 /// `ETCD=PATH KUBE_APISERVER=PATH KUBEBOOT=PATH cargo test -p kubeboot --lib enrolment::tests::agent -- --ignored

@@ -9,7 +9,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, conn
 use nix::sys::time::TimeVal;
 use protocol::enrolment::PORT;
 
-use crate::host::enrolment::channel::AsyncChannel;
+use crate::enrolment::channel::AsyncChannel;
 use crate::host::process;
 use crate::server::tests::agent::*;
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
-use crate::host::enrolment::tls;
+use crate::enrolment::tls;
 pub use crate::host::framing::ChannelError;
 use crate::host::framing::{read_message, write_message};
 use crate::host::runtime::build_runtime;

@@ -12,7 +12,7 @@ use protocol::discovery::DiscoveryAnswer;
 use protocol::enrolment::sample::world::{NOW, World};
 use protocol::enrolment::server::{ServerEvent, ServerHandshake};
 
-use crate::host::enrolment_client::*;
+use crate::enrolment::client::*;
 
 const SHORT_TIMEOUTS: ChannelTimeouts =
     ChannelTimeouts { message: Duration::from_secs(5), total: Duration::from_secs(20) };

@@ -25,10 +25,10 @@ use protocol::enrolment::join_handshake::{
 use rustls::ClientConfig;
 use zeroize::Zeroizing;
 
+use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
+use crate::enrolment::tls;
 use crate::etcd;
 use crate::etcd::MembershipReply;
-use crate::host::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
-use crate::host::enrolment::tls;
 use crate::host::error::{Context, HostError};
 use crate::host::node::execute::EnrolmentResult;
 use crate::host::node::keys::{self, Ed25519Key};
