@@ -5,9 +5,11 @@
 pub mod admin;
 pub mod agent;
 pub mod api_client;
+pub mod balancer;
 pub mod boot;
 pub mod cli;
 pub mod cluster;
+pub mod discovery;
 pub mod enrolment;
 pub mod etcd;
 pub mod host;

@@ -6,7 +6,7 @@ use model::exit::Exit;
 use model::paths;
 use tracing::error;
 
-use crate::host::balancer::{self, BalancerConfig, BalancerFiles};
+use crate::balancer::{self, BalancerConfig, BalancerFiles};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

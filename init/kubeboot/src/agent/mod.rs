@@ -31,7 +31,7 @@ use tracing::{debug, error, info, warn};
 use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::boot::health;
 use crate::cluster::reconcile;
-use crate::host::discovery::service::DuplicateClusterWarning;
+use crate::discovery::service::DuplicateClusterWarning;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::node::ThisNode;

@@ -16,8 +16,8 @@ use crate::agent::{
 };
 use crate::api_client::ApiError;
 use crate::cluster::{health_checks, reconcile};
+use crate::discovery::service;
 use crate::etcd::MembershipReply;
-use crate::host::discovery::service;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::node::ThisNode;

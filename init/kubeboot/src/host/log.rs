@@ -56,11 +56,9 @@ fn parse_levels(text: &str) -> Targets {
 fn list_module_paths(name: &str) -> Vec<String> {
     match name {
         "" => vec!["kubeboot".to_owned()],
-        "agent" => vec!["kubeboot::agent".to_owned()],
         "api" => vec!["kubeboot::api_client".to_owned()],
         "enrolment" => vec!["kubeboot::enrolment".to_owned(), "kubeboot::server".to_owned()],
-        "mesh" => vec!["kubeboot::mesh".to_owned()],
-        module => vec![format!("kubeboot::host::{module}")],
+        module => vec![format!("kubeboot::{module}")],
     }
 }
 

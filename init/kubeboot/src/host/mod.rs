@@ -1,9 +1,7 @@
 //! The only modules that access files, the network, processes, the clock and randomness.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "all input and output belongs here")]
 
-pub mod balancer;
 pub mod clock;
-pub mod discovery;
 pub mod environment;
 pub mod error;
 pub mod files;

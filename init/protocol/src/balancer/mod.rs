@@ -1,6 +1,6 @@
 //! The API server load balancer of a worker. It decides which API server a new connection goes to, which servers
 //! get none, and which connections to close. It only handles events, without sockets or a clock: those are in
-//! `kubeboot::host::balancer`.
+//! `kubeboot::balancer`.
 //!
 //! - A new connection goes to the best server by health, then rank. The rank is a random order of this
 //!   process, so the workers of a cluster spread over the healthy servers.

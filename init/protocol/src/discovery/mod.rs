@@ -1,6 +1,6 @@
 //! How machines find a cluster's control planes on the local network, and how two clusters with the same seed are
 //! detected (`docs/internals/discovery.md`): messages, encryption, decisions and texts. The sockets are in
-//! `kubeboot::host::discovery`.
+//! `kubeboot::discovery`.
 //!
 //! An answer proves nothing. The machine verifies the cluster afterwards, during [`crate::enrolment`].
 

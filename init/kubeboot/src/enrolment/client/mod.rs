@@ -27,13 +27,13 @@ use zeroize::Zeroizing;
 
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::tls;
-use crate::etcd;
 use crate::etcd::MembershipReply;
 use crate::host::error::{Context, HostError};
 use crate::host::node::execute::EnrolmentResult;
 use crate::host::node::keys::{self, Ed25519Key};
 use crate::host::root::SystemRoot;
-use crate::host::{clock, discovery, files, random, systemd, wait};
+use crate::host::{clock, files, random, systemd, wait};
+use crate::{discovery, etcd};
 
 /// First pause between two rounds. Each further pause is twice as long.
 const MIN_RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::host::balancer::shared_state::{CheckSignals, SharedState};
+use crate::balancer::shared_state::{CheckSignals, SharedState};
 use crate::host::error::HostError;
 use crate::host::tcp;
 

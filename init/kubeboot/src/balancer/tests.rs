@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use crate::api_client::fake_server::{FakeAuthority, create_authority, issue_certificate};
-use crate::host::balancer::*;
+use crate::balancer::*;
 use crate::host::wait;
 
 const TEST_CONFIG: BalancerConfig = BalancerConfig {

@@ -14,8 +14,8 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::host::balancer::pipe::PipePool;
-use crate::host::balancer::shared_state::{ServerConnection, SharedState};
+use crate::balancer::pipe::PipePool;
+use crate::balancer::shared_state::{ServerConnection, SharedState};
 use crate::host::tcp;
 
 /// Number of chunks that are forwarded in one direction before other connections get their turn.

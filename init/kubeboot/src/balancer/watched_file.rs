@@ -52,7 +52,7 @@ fn read_file_version(file: &Metadata) -> [i64; 4] {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::balancer::watched_file::*;
+    use crate::balancer::watched_file::*;
 
     #[test]
     fn changed_file_is_read_and_absence_reported_once() {

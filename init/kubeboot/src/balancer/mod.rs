@@ -1,5 +1,6 @@
 //! Runs the balancer on tokio, in a process with one thread. It forwards TCP connections and does not terminate TLS.
 //! [`protocol::balancer`] decides which server a connection goes to.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it forwards connections")]
 
 mod connection;
 mod health_check;
@@ -23,9 +24,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 use tracing::{info, warn};
 
-use crate::host::balancer::health_check::{CheckOutcome, CheckTimeouts};
-use crate::host::balancer::shared_state::{CheckSignals, CheckTask, SharedState};
-use crate::host::balancer::watched_file::WatchedFile;
+use crate::balancer::health_check::{CheckOutcome, CheckTimeouts};
+use crate::balancer::shared_state::{CheckSignals, CheckTask, SharedState};
+use crate::balancer::watched_file::WatchedFile;
 use crate::host::error::HostError;
 use crate::host::runtime::build_runtime;
 use crate::host::{clock, random, systemd};

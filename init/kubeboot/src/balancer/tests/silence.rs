@@ -6,8 +6,8 @@ use nix::{libc, setsockopt_impl, sockopt_impl};
 use protocol::balancer::HealthCheckResult;
 use rustls::ClientConfig;
 
-use crate::host::balancer::health_check::{HealthCheck, build_tls_config};
-use crate::host::balancer::tests::*;
+use crate::balancer::health_check::{HealthCheck, build_tls_config};
+use crate::balancer::tests::*;
 use crate::host::tcp;
 
 sockopt_impl!(

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use crate::host::discovery::*;
+use crate::discovery::*;
 
 /// Returns a port that was free a moment ago.
 fn find_free_port() -> u16 {

@@ -1,6 +1,7 @@
 //! The sockets of discovery. Clients send queries by multicast. Control planes receive them on sockets that are bound
 //! to the multicast groups, so packets sent to a machine's own address never arrive there, and answer from the same
 //! port.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it has the sockets of discovery")]
 
 pub mod service;
 

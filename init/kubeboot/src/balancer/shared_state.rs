@@ -11,9 +11,9 @@ use rustls::ClientConfig;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
-use crate::host::balancer::BalancerConfig;
-use crate::host::balancer::health_check::CheckOutcome;
-use crate::host::balancer::pipe::PipePool;
+use crate::balancer::BalancerConfig;
+use crate::balancer::health_check::CheckOutcome;
+use crate::balancer::pipe::PipePool;
 use crate::host::clock;
 
 /// Shared by the balancer's loop, its clients' tasks, and its health checks.

@@ -16,7 +16,7 @@ use protocol::balancer::{BalancerView, ServerView};
 use serde_json::json;
 
 use crate::api_client::ApiClient;
-use crate::host::balancer::tests::*;
+use crate::balancer::tests::*;
 use crate::host::root::SystemRoot;
 use crate::host::{files, isolated_test, process};
 use crate::server::tests::real::{self, TestProcess};
@@ -43,7 +43,7 @@ const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 #[test]
 #[ignore = "needs etcd, kube-apiserver and kubeboot, and a minute"]
 fn api_recovers_after_losing_any_of_three_control_planes() {
-    let name = "host::balancer::tests::loss::api_recovers_after_losing_any_of_three_control_planes";
+    let name = "balancer::tests::loss::api_recovers_after_losing_any_of_three_control_planes";
     isolated_test::run_in_namespaces(name, |folder| {
         // The files are in memory, and disappear with the namespace.
         mount(Some("tmpfs"), &folder, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();

@@ -15,7 +15,7 @@ use protocol::discovery::{
 use protocol::enrolment;
 use tracing::{info, warn};
 
-use crate::host::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
+use crate::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
 use crate::host::error::{Context, HostError};
 use crate::host::node::ThisNode;
 use crate::host::runtime::{build_runtime, sleep_until, spawn_thread};
@@ -164,9 +164,9 @@ mod tests {
 
     use protocol::discovery::DiscoveryQuery;
 
-    use crate::host::discovery::discover_on_network;
-    use crate::host::discovery::service::*;
-    use crate::host::discovery::tests::{build_unicast_network, list_test_networks};
+    use crate::discovery::discover_on_network;
+    use crate::discovery::service::*;
+    use crate::discovery::tests::{build_unicast_network, list_test_networks};
     use crate::host::wait;
 
     const BOOTSTRAP_KEY: [u8; 32] = [7; 32];
