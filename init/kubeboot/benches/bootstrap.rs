@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use kubeboot::host::clock;
 use kubeboot::host::machine::sources;
-use kubeboot::host::node::node_files::{digest_startup_files, execute_steps, observe_node_files, write_rendered_files};
 use kubeboot::host::root::SystemRoot;
+use kubeboot::node::node_files::{digest_startup_files, execute_steps, observe_node_files, write_rendered_files};
 use model::kubernetes::{self, RenderContext, static_pods};
 use model::plan::record::{ClusterRecord, NodeIdentity};
 use model::plan::{self, ControlPlaneSpec};

@@ -14,6 +14,7 @@ pub mod enrolment;
 pub mod etcd;
 pub mod host;
 pub mod mesh;
+pub mod node;
 pub mod release;
 pub mod renewal;
 pub mod server;

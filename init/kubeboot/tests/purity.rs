@@ -25,6 +25,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/etcd/mod.rs",
     "init/kubeboot/src/host/mod.rs",
     "init/kubeboot/src/mesh/mod.rs",
+    "init/kubeboot/src/node/mod.rs",
     "init/kubeboot/src/release/mod.rs",
     "init/kubeboot/src/renewal.rs",
     "init/kubeboot/src/server/mod.rs",

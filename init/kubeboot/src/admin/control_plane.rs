@@ -30,9 +30,9 @@ use crate::cluster::node_removal::{ClusterNodeRemoval, NodeRemoval, RemovalLooku
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::mesh::MeshStatusReader;
+use crate::node::ThisNode;
 
 /// The suggested fix if the cluster does not answer.
 const STATUS_HINT: &str = "see how the cluster is: kubeboot status";

@@ -15,9 +15,9 @@ use crate::admin::store::AccountStore;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::host::clock;
 use crate::host::error::HostError;
-use crate::host::node::admin_cache;
 use crate::host::root::SystemRoot;
 use crate::mesh::MeshStatusReader;
+use crate::node::admin_cache;
 
 /// An API call that has failed after at least this time counts as hanging.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);

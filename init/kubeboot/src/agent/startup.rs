@@ -20,10 +20,10 @@ use crate::discovery::service;
 use crate::etcd::MembershipReply;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, systemd, wait};
 use crate::mesh::controller::MeshController;
+use crate::node::ThisNode;
 use crate::{etcd, renewal};
 
 impl Agent<'_> {

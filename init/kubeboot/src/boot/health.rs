@@ -23,9 +23,9 @@ use crate::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, systemd, wait};
+use crate::node::ThisNode;
 use crate::release::releases;
 
 /// The pause between checks early in a boot. It is short, because the node is about to become Ready.

@@ -31,14 +31,14 @@ use protocol::discovery::{DiscoveredControlPlanes, DiscoveryKey, console_text as
 pub use remote_files::download_remote_files;
 pub use reporter::{BootReporter, CommandError};
 
-use crate::discovery;
 use crate::etcd::{self, snapshots};
 use crate::host::error::{Context, HostError};
 use crate::host::machine::event_log::EventWriter;
 use crate::host::machine::{mounts, os, sources};
-use crate::host::node::node_files;
 use crate::host::root::SystemRoot;
-use crate::host::{clock, files, node, systemd};
+use crate::host::{clock, files, systemd};
+use crate::node::node_files;
+use crate::{discovery, node};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}

@@ -16,7 +16,7 @@ use crate::boot::CommandError;
 use crate::cli::output::{build_error, print_text};
 use crate::cli::target::Connection;
 use crate::host::files;
-use crate::host::node::keys;
+use crate::node::keys;
 
 /// A person's kubeconfig. It contains a private key, so it does not implement `Debug`.
 pub struct IssuedKubeconfig {

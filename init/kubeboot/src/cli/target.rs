@@ -24,9 +24,9 @@ use crate::api_client::RenewableApiClient;
 use crate::boot::CommandError;
 use crate::cli::output::build_error;
 use crate::host::environment::read_variable;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
+use crate::node::ThisNode;
 
 /// The variable that names the node to ask, if `--node` does not.
 const NODE_VARIABLE: &str = "KUBEBOOT_NODE";

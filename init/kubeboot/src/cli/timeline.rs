@@ -11,7 +11,8 @@ use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error};
 use crate::host::error::{Context, HostError};
 use crate::host::root::SystemRoot;
-use crate::host::{files, node, systemd};
+use crate::host::{files, systemd};
+use crate::node;
 
 /// The units whose times the timeline shows.
 const BOOT_UNITS: [&str; 15] = [

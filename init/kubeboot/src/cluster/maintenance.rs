@@ -10,9 +10,9 @@ use crate::cluster::node_removal::RemovalStepError;
 use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
 use crate::cluster::reconcile;
 use crate::host::error::{Context, HostError};
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{files, process};
+use crate::node::ThisNode;
 use crate::release::staging::lock_maintenance;
 
 /// Returns whether pods have another node to move to.

@@ -17,9 +17,9 @@ use tracing::{info, warn};
 
 use crate::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
 use crate::host::error::{Context, HostError};
-use crate::host::node::ThisNode;
 use crate::host::runtime::{build_runtime, sleep_until, spawn_thread};
 use crate::host::{clock, random, supervise, systemd};
+use crate::node::ThisNode;
 
 /// How long the service waits for answers to its own query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

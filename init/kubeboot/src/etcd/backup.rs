@@ -17,8 +17,8 @@ use zeroize::Zeroizing;
 use crate::etcd::snapshots::WorkFolder;
 use crate::host::error::{Context, HostError};
 use crate::host::files;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
+use crate::node::ThisNode;
 
 /// The only type of admin key that age can encrypt for.
 pub const RECIPIENT_KEY_TYPE: &str = "ssh-ed25519";

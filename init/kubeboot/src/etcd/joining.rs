@@ -14,9 +14,9 @@ use crate::etcd::{
 };
 use crate::host::error::{Context, HostError};
 use crate::host::files::directory_removal;
-use crate::host::node::{observe, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, wait};
+use crate::node::{observe, read_membership};
 
 /// The first pause while another machine joins, or while etcd is not healthy enough for a new member. Each further
 /// pause is twice as long.

@@ -9,7 +9,7 @@ use model::etcd::peers::{CONTROL_PLANE_QUERY_INTERVAL, SILENCE_TIMEOUT};
 use crate::etcd::joining::{EtcdJoin, RetryPause};
 use crate::etcd::*;
 use crate::host::error::HostError;
-use crate::host::node::read_membership;
+use crate::node::read_membership;
 
 /// A simulated etcd cluster. Its clock advances by one second at each pause.
 struct FakeCluster {

@@ -11,7 +11,6 @@ pub mod http;
 pub(crate) mod isolated_test;
 pub mod log;
 pub mod machine;
-pub mod node;
 pub mod process;
 pub mod random;
 pub mod root;

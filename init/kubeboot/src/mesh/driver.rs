@@ -27,8 +27,6 @@ use zeroize::Zeroizing;
 
 use crate::enrolment::issue;
 use crate::host::error::{Context, HostError};
-use crate::host::node::keys::{self, Ed25519Key};
-use crate::host::node::mesh_key;
 use crate::host::runtime::sleep_until;
 use crate::host::{clock, files, random};
 use crate::mesh::members_socket::MembersSocket;
@@ -37,6 +35,8 @@ use crate::mesh::stream::StreamEvent;
 use crate::mesh::streams::MeshStreams;
 use crate::mesh::tls::MeshTlsConfig;
 use crate::mesh::{DriverConfig, MeshCommand, SharedState, disk};
+use crate::node::keys::{self, Ed25519Key};
+use crate::node::mesh_key;
 
 /// Maximum time between two checks whether records are still valid.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(60);

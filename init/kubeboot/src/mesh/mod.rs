@@ -30,11 +30,11 @@ use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
 use crate::host::error::{Context, HostError};
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::runtime::{build_runtime, spawn_thread};
 use crate::host::{clock, supervise};
 use crate::mesh::driver::{DriverExit, MeshDriver};
+use crate::node::ThisNode;
 
 /// Maximum number of queued commands. Further ones are dropped; the agent sends them again in its next round.
 const MAX_QUEUED_COMMANDS: usize = 32;

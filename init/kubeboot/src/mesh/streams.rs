@@ -168,8 +168,8 @@ mod tests {
     use protocol::mesh::sync::MAX_MESSAGE;
     use tokio::net::TcpListener;
 
-    use crate::host::node::keys::{self, Ed25519Key};
     use crate::mesh::streams::*;
+    use crate::node::keys::{self, Ed25519Key};
 
     const OPENED: StreamId = StreamId(u64::MAX);
 

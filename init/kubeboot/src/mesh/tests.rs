@@ -21,11 +21,11 @@ use zeroize::Zeroizing;
 
 use crate::api_client::config_maps::ConfigMapApi as _;
 use crate::host::log::capture_log;
-use crate::host::node::keys::{self, Ed25519Key};
-use crate::host::node::mesh_key;
 use crate::host::{files, wait};
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::*;
+use crate::node::keys::{self, Ed25519Key};
+use crate::node::mesh_key;
 use crate::server::tests::InMemoryConfigMaps;
 
 const CLUSTER_ID: [u8; 16] = [5; 16];

@@ -28,11 +28,11 @@ use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
-use crate::host::node::ThisNode;
-use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, random, tcp};
 use crate::mesh::MeshStatusReader;
+use crate::node::ThisNode;
+use crate::node::keys::Ed25519Key;
 use crate::server;
 
 /// Serves admins, and admits machines after [`EnrolmentServer::open`].

@@ -23,11 +23,11 @@ use crate::admin::worker::{AdminLookup, WorkerAdmin};
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::host::error::{Context, HostError};
-use crate::host::node::ThisNode;
-use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
 use crate::host::{files, random, tcp};
 use crate::mesh::{MeshStatusReader, disk};
+use crate::node::ThisNode;
+use crate::node::keys::Ed25519Key;
 use crate::server;
 
 /// Serves admins on a worker. It has no `Debug`, because it holds the node key.

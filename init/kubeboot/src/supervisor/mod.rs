@@ -26,11 +26,12 @@ use model::upgrade::{SupervisorTask, choose_task};
 use tracing::{error, info, warn};
 
 use crate::cluster::maintenance;
+use crate::host::clock;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::console::Console;
 use crate::host::machine::event_log::EventWriter;
 use crate::host::root::SystemRoot;
-use crate::host::{clock, node};
+use crate::node;
 use crate::release::release_store::{ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
 use crate::upgrade::supervisor_channel::{self, WakeSocket};

@@ -6,7 +6,8 @@ use model::slots::{Slot, SlotContent, SlotEvent, Slots};
 use model::upgrade::os_image::{BOOT_TRIES, OsImageTask};
 
 use crate::host::error::{Context, HostError};
-use crate::host::{node, systemd};
+use crate::host::systemd;
+use crate::node;
 use crate::supervisor::Supervisor;
 use crate::upgrade::os_image::Esp;
 

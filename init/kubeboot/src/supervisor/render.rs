@@ -7,8 +7,8 @@ use tracing::{error, warn};
 
 use crate::host::error::{Context, HostError};
 use crate::host::files;
-use crate::host::node::{ThisNode, node_files};
 use crate::host::root::SystemRoot;
+use crate::node::{ThisNode, node_files};
 use crate::renewal;
 
 #[derive(Debug, clap::Args)]

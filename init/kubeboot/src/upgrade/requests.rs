@@ -4,11 +4,12 @@
 use std::fs::File;
 
 use crate::etcd::snapshots;
+use crate::host::clock;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::disk::measure_disk_space;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::{clock, node};
+use crate::node;
+use crate::node::ThisNode;
 use crate::release::channel::ReleaseChannel;
 use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload};
 use crate::release::local_blocks::LocalBlocks;

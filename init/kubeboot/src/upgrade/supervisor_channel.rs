@@ -9,8 +9,9 @@ use model::upgrade::status::{ReleaseStatus, UpgradeProgress};
 use tracing::warn;
 
 use crate::host::error::HostError;
+use crate::host::files;
 use crate::host::root::SystemRoot;
-use crate::host::{files, node};
+use crate::node;
 use crate::release::{releases, slot_table};
 
 /// The supervisor's end of [`paths::UPGRADE_SOCKET`].

@@ -10,9 +10,9 @@ use crate::etcd;
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
 use crate::host::machine::disk::measure_disk_space;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::tcp::check_port;
+use crate::node::ThisNode;
 
 /// Returns when the machine booted according to its clock. The result changes only when the clock is set.
 pub fn read_boot_time() -> u64 {

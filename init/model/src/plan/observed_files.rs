@@ -1,4 +1,4 @@
-//! The files on disk as a value: `host::node::observe` fills it, the planners read it.
+//! The files on disk as a value: `node::observe` fills it, the planners read it.
 
 use std::collections::BTreeMap;
 use std::fmt;

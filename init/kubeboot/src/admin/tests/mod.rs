@@ -40,10 +40,10 @@ use crate::cluster::node_removal::RemovalLookup;
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::host::error::HostError;
-use crate::host::node::ThisNode;
-use crate::host::node::keys::Ed25519Key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, random, wait};
+use crate::node::ThisNode;
+use crate::node::keys::Ed25519Key;
 use crate::server;
 use crate::server::tests::{
     InMemoryConfigMaps, build_limits, real as fixture, start_loopback_server, wait_for_log_line,

@@ -11,7 +11,7 @@ use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, U
 
 use crate::admin::tests::*;
 use crate::api_client::{ApiClient, RenewableApiClient};
-use crate::host::node::keys;
+use crate::node::keys;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::join_machine;
 

@@ -13,7 +13,7 @@ use crate::admin::store::AccountStore;
 use crate::admin::tests::*;
 use crate::api_client::ApiClient;
 use crate::enrolment::store::EnrolmentStore;
-use crate::host::node::{admin_cache, keys};
+use crate::node::{admin_cache, keys};
 
 fn build_bob_spec(role: UserRole) -> UserSpec {
     let (name, groups) = ("bob".to_owned(), vec!["dev".to_owned()]);

@@ -44,8 +44,7 @@ fn cached_admins_can_only_inspect_the_machine_without_api() {
     for request in [build_status_request(), logs, AdminRequest::SupportBundle {}] {
         assert_eq!(handle_request(&service, BOB, &request), Ok(0), "{request}");
     }
-    let (der, _) =
-        crate::host::node::keys::create_signing_request(&protocol::admin::user::describe_admin_csr()).unwrap();
+    let (der, _) = crate::node::keys::create_signing_request(&protocol::admin::user::describe_admin_csr()).unwrap();
     let create =
         AdminRequest::TokenCreate { role: NodeRole::Worker, key: Base64Bytes(vec![7; 32]), ttl: 60, uses: None };
     let kubeconfig = AdminRequest::Kubeconfig { certificate_request: Base64Bytes(der), ttl: 60 };

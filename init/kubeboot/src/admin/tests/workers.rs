@@ -22,8 +22,8 @@ use crate::admin::tests::attacks::{connect_as_admin, connect_channel, receive_er
 use crate::admin::tests::*;
 use crate::host::error::HostError;
 use crate::host::files;
-use crate::host::node::keys;
 use crate::mesh::disk;
+use crate::node::keys;
 use crate::server::tests::interception::start_tls_interceptor;
 use crate::server::worker::{WorkerServer, build_admin_lookup};
 

@@ -70,7 +70,7 @@ fn committed_release_is_mounted_and_table_unchanged() {
     let machine = create_machine(&[Start, Commit]);
     let (before, active) = (machine.read_table(), boot(&machine).unwrap());
     assert_eq!((active.version.as_str(), machine.read_table()), ("1.37.2-3", before));
-    assert_eq!(crate::host::node::read_active_release(&machine.root).unwrap(), active);
+    assert_eq!(crate::node::read_active_release(&machine.root).unwrap(), active);
 }
 
 #[test]

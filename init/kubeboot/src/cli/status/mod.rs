@@ -24,12 +24,12 @@ use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
 use crate::cluster::health_checks::HealthObserver;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
-use crate::host::{clock, files, node, systemd};
+use crate::host::{clock, files, systemd};
+use crate::node::ThisNode;
 use crate::release::{releases, slot_table};
-use crate::renewal;
 use crate::upgrade::supervisor_channel;
+use crate::{node, renewal};
 
 #[derive(Debug, clap::Args)]
 #[command(

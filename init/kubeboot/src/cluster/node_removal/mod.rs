@@ -25,9 +25,9 @@ use crate::cluster::reconcile;
 use crate::enrolment::store::EnrolmentStore;
 use crate::etcd;
 use crate::host::error::HostError;
-use crate::host::node::ThisNode;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, wait};
+use crate::node::ThisNode;
 
 /// How long the API servers may take to reject a removed machine. They check for new admission policies once a
 /// second.

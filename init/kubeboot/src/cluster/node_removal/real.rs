@@ -9,7 +9,7 @@ use protocol::enrolment::decision::AdmissionQuery;
 
 use crate::cluster::node_removal::*;
 use crate::enrolment::issue;
-use crate::host::node::keys;
+use crate::node::keys;
 use crate::server::tests::real as fixture;
 
 /// Port of the second API server.

@@ -11,9 +11,9 @@ use model::paths;
 use protocol::admin::user::{UserRole, UserSpec};
 
 use crate::cluster::reconcile::*;
-use crate::host::node::keys::CertificateSigner;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, wait};
+use crate::node::keys::CertificateSigner;
 use crate::server::tests::real as fixture;
 
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,7 +14,7 @@ use crate::api_client::watch::WatchTarget;
 use crate::api_client::{ApiClient, RenewableApiClient, fetch_api_servers};
 use crate::cluster::reconcile;
 use crate::enrolment::client::*;
-use crate::host::node::joined_node_files;
+use crate::node::joined_node_files;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::real;
 

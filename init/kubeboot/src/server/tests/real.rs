@@ -10,10 +10,10 @@ use model::settings::pinned::PinnedSettings;
 use model::{kubernetes, paths};
 
 use crate::api_client::{ApiClient, RenewableApiClient};
-use crate::host::node::ThisNode;
-use crate::host::node::node_files::{execute_steps, observe_node_files};
 use crate::host::root::SystemRoot;
 use crate::host::{files, wait};
+use crate::node::ThisNode;
+use crate::node::node_files::{execute_steps, observe_node_files};
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::*;
 

@@ -33,12 +33,12 @@ use zeroize::Zeroizing;
 
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
-use crate::host::node::keys;
 use crate::host::root::SystemRoot;
 use crate::host::runtime::build_runtime;
 use crate::host::tcp::{CLIENT_KEEPALIVE, open_connection};
 use crate::mesh::tls::MeshTlsConfig;
 use crate::mesh::{members_socket, tls};
+use crate::node::keys;
 use crate::release::releases::locate_release_file;
 use crate::release::staging::RangeReader;
 

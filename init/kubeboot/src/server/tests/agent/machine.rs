@@ -15,9 +15,8 @@ use serde_json::{Value, json};
 
 use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::cluster::health_checks;
-use crate::host::node::ThisNode;
-use crate::host::node::node_files;
 use crate::host::root::SystemRoot;
+use crate::node::{ThisNode, node_files};
 use crate::renewal;
 use crate::server::tests::agent::network;
 use crate::server::tests::agent::*;

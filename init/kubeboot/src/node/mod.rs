@@ -1,4 +1,5 @@
 //! This machine's records as a node: what earlier steps of this boot stored for later ones.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads the node's files")]
 
 pub mod admin_cache;
 pub mod execute;

@@ -268,7 +268,7 @@ mod tests {
     use model::certificates::verification::{self, CertificateError};
     use model::certificates::{AdminKey, CertificateSubject, DAY, LeafCertificate};
 
-    use crate::host::node::keys::*;
+    use crate::node::keys::*;
 
     const NOW: UnixSeconds = 1_800_000_000;
 

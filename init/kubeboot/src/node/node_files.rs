@@ -18,10 +18,10 @@ use sha2::{Digest, Sha256};
 
 use crate::host::error::{Context, HostError};
 use crate::host::files::file_batch::FileBatch;
-use crate::host::node::execute::{PlanExecutor, StepError};
-use crate::host::node::observe;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
+use crate::node::execute::{PlanExecutor, StepError};
+use crate::node::observe;
 
 /// Locked by the process that changes the node's files, so that boot and agent never change them at the same
 /// time.
@@ -92,7 +92,7 @@ pub fn list_certificates(root: &SystemRoot, spec: &ControlPlaneSpec) -> (Vec<Cer
 
 /// Computes for each static pod a digest of the files that the pod reads only at its start, its program among them.
 pub fn digest_startup_files(root: &SystemRoot) -> BTreeMap<&'static str, String> {
-    let release = crate::host::node::read_active_release(root);
+    let release = crate::node::read_active_release(root);
     let release = release
         .map(|it| format!("{} {:?} {:?}", it.digest, it.emulated_version, it.kubelet_version))
         .unwrap_or_default();

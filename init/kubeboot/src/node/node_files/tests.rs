@@ -12,10 +12,10 @@ use model::settings::pinned::PinnedSettings;
 use proptest::prelude::*;
 
 use crate::host::files::power_cut::record_power_cuts;
-use crate::host::node::node_files::*;
 use crate::host::sample::{
     NOW, create_test_machine, format_damage_outcomes, format_steps, list_damages, read_all_files,
 };
+use crate::node::node_files::*;
 
 const ADMIN_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIFtyLNW11EJMUPiwRcHaaW9KjV8Vl09jxBNwH+DyAUnb";
 

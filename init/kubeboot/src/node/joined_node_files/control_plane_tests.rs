@@ -24,12 +24,12 @@ use zeroize::Zeroizing;
 use crate::etcd;
 use crate::host::error::HostError;
 use crate::host::files::disk_space;
-use crate::host::node::execute::{EnrolmentResult, PlanExecutor};
-use crate::host::node::joined_node_files::observe_paths;
-use crate::host::node::keys::{self, CertificateSigner};
-use crate::host::node::{node_files, read_membership};
 use crate::host::root::SystemRoot;
 use crate::host::sample::{NOW, create_test_machine, read_all_files};
+use crate::node::execute::{EnrolmentResult, PlanExecutor};
+use crate::node::joined_node_files::observe_paths;
+use crate::node::keys::{self, CertificateSigner};
+use crate::node::{node_files, read_membership};
 
 /// The stages of a boot that write many files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

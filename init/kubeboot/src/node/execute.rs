@@ -21,10 +21,10 @@ use zeroize::Zeroizing;
 use crate::host::error::{ErrorCause, HostError};
 use crate::host::files::directory_removal;
 use crate::host::files::file_batch::FileBatch;
-use crate::host::node::keys::{self, CertificateSigner, KeyError};
-use crate::host::node::mesh_key;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, random};
+use crate::node::keys::{self, CertificateSigner, KeyError};
+use crate::node::mesh_key;
 
 /// A step failed. The files on disk are unchanged, and the next boot continues from there.
 #[derive(Debug, thiserror::Error)]

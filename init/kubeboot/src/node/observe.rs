@@ -101,7 +101,7 @@ fn read_contents(path: &Path, length: u64, is_regular: bool) -> io::Result<Zeroi
 
 #[cfg(test)]
 mod tests {
-    use crate::host::node::observe::*;
+    use crate::node::observe::*;
 
     #[test]
     fn etcd_data_is_measured_without_reading_it() {

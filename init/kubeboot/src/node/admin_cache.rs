@@ -120,8 +120,8 @@ mod tests {
 
     use protocol::admin::sample::public_line;
 
-    use crate::host::node::admin_cache::*;
     use crate::host::sample;
+    use crate::node::admin_cache::*;
 
     const ADA: u8 = 1;
     const BOTH_KEYS: [u8; 2] = [ADA, 2];

@@ -22,12 +22,12 @@ use protocol::enrolment::message::Grant;
 use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
-use crate::host::node::joined_node_files::*;
-use crate::host::node::keys::{self, CertificateSigner};
-use crate::host::node::mesh_key;
 use crate::host::sample::{
     NOW, create_test_machine, format_damage_outcomes, format_steps, list_damages, read_all_files,
 };
+use crate::node::joined_node_files::*;
+use crate::node::keys::{self, CertificateSigner};
+use crate::node::mesh_key;
 
 /// A cluster that admits the worker.
 struct TestCluster {

@@ -9,9 +9,9 @@ use model::certificates::expiry::CertificateStatus;
 use model::plan::{self, JoinedNodeSpec, ObservedFiles, PlanStep};
 
 use crate::host::clock;
-use crate::host::node::execute::{EnrolmentResult, PlanExecutor, StepError};
-use crate::host::node::observe;
 use crate::host::root::SystemRoot;
+use crate::node::execute::{EnrolmentResult, PlanExecutor, StepError};
+use crate::node::observe;
 
 /// Reads the state of all files that the plan for a joined node depends on.
 pub fn observe_node_files(root: &SystemRoot, spec: &JoinedNodeSpec) -> ObservedFiles {
