@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use kubeboot::host::clock;
-use kubeboot::host::machine::sources;
 use kubeboot::host::root::SystemRoot;
 use kubeboot::node::node_files::{digest_startup_files, execute_steps, observe_node_files, write_rendered_files};
+use kubeboot::sources;
 use model::kubernetes::{self, RenderContext, static_pods};
 use model::plan::record::{ClusterRecord, NodeIdentity};
 use model::plan::{self, ControlPlaneSpec};
@@ -63,7 +63,7 @@ fn measure_bootstrap() -> Duration {
 
 fn bootstrap_cluster(root: &SystemRoot) {
     let validated = sources::load_settings(root).unwrap_or_else(|problems| panic!("{problems:?}"));
-    let facts = kubeboot::host::machine::facts::gather_facts();
+    let facts = kubeboot::machine::facts::gather_facts();
     let node = NodeIdentity {
         name: facts::choose_node_name(&facts, &validated.settings),
         address: [192, 0, 2, 10].into(),

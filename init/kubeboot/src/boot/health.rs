@@ -21,10 +21,10 @@ use crate::api_client::RenewableApiClient;
 use crate::cluster::health_checks::HealthObserver;
 use crate::enrolment::store::EnrolmentStore;
 use crate::host::error::{Context, HostError};
-use crate::host::machine::console::Console;
-use crate::host::machine::event_log::EventWriter;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, systemd, wait};
+use crate::machine::console::Console;
+use crate::machine::event_log::EventWriter;
 use crate::node::ThisNode;
 use crate::release::releases;
 

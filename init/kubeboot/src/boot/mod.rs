@@ -33,12 +33,12 @@ pub use reporter::{BootReporter, CommandError};
 
 use crate::etcd::{self, snapshots};
 use crate::host::error::{Context, HostError};
-use crate::host::machine::event_log::EventWriter;
-use crate::host::machine::{mounts, os, sources};
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files, systemd};
+use crate::machine::event_log::EventWriter;
+use crate::machine::{mounts, os};
 use crate::node::node_files;
-use crate::{discovery, node};
+use crate::{discovery, node, sources};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}

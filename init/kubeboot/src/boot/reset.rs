@@ -11,8 +11,9 @@ use tracing::warn;
 
 use crate::host::files;
 use crate::host::files::directory_removal;
-use crate::host::machine::{machine_id, mounts, sources};
 use crate::host::root::SystemRoot;
+use crate::machine::{machine_id, mounts};
+use crate::sources;
 
 /// The paths below `/var` that a reset removes in addition to [`paths::STATE`]: the data of a node's programs.
 const REMOVED_PATHS: [&str; 11] = [

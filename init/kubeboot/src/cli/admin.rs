@@ -13,7 +13,7 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::machine::sources;
+use crate::sources;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

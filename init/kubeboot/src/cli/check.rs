@@ -12,8 +12,8 @@ use serde_json::json;
 use crate::boot::{AddressWait, BootReporter, CommandError, EffectiveConfig, check_role, download_remote_files};
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
-use crate::host::machine::sources;
 use crate::host::root::SystemRoot;
+use crate::sources;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

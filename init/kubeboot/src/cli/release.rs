@@ -14,8 +14,8 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::Target;
-use crate::host::machine::sources::read_public_key_file;
 use crate::release::staging::{IncomingRelease, open_regular_file, read_tail};
+use crate::sources::read_public_key_file;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  kubeboot --node 10.0.0.11 release list")]

@@ -18,10 +18,10 @@ use nix::fcntl::Flock;
 use crate::etcd::{format_client_url, format_peer_url};
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file_system;
-use crate::host::machine::disk::measure_disk_space;
 use crate::host::root::SystemRoot;
 use crate::host::tcp::check_port;
 use crate::host::{files, process, random};
+use crate::machine::disk::measure_disk_space;
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The data that the latest restore has replaced. It stays until the next restore.

@@ -10,7 +10,6 @@ pub mod http;
 #[cfg(test)]
 pub(crate) mod isolated_test;
 pub mod log;
-pub mod machine;
 pub mod process;
 pub mod random;
 pub mod root;

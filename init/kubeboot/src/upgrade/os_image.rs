@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::host::error::{Context, HostError};
 use crate::host::files::flush::flush_file_system;
-use crate::host::machine::{disk, mounts};
 use crate::host::root::SystemRoot;
 use crate::host::{files, process};
+use crate::machine::{disk, mounts};
 use crate::release::release_store::replace_link;
 use crate::release::releases;
 use model::paths;

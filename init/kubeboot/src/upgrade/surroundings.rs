@@ -9,9 +9,9 @@ use crate::api_client::ApiClient;
 use crate::etcd;
 use crate::host::clock;
 use crate::host::error::{Context, HostError};
-use crate::host::machine::disk::measure_disk_space;
 use crate::host::root::SystemRoot;
 use crate::host::tcp::check_port;
+use crate::machine::disk::measure_disk_space;
 use crate::node::ThisNode;
 
 /// Returns when the machine booted according to its clock. The result changes only when the clock is set.

@@ -1,4 +1,4 @@
-//! Texts for the console. The functions here only format values; `host::machine::console` prints the texts.
+//! Texts for the console. The functions here only format values; `machine::console` prints the texts.
 
 mod error_report;
 pub mod table;

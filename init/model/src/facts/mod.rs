@@ -1,4 +1,4 @@
-//! Facts about the machine: `host::machine::facts` gathers them in one [`Facts`] value, and `preflight` checks them.
+//! Facts about the machine: `machine::facts` gathers them in one [`Facts`] value, and `preflight` checks them.
 //!
 //! A fact that can't be read is [`Fact::Unknown`] with the reason, so that it looks neither good nor bad.
 

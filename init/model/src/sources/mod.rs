@@ -1,6 +1,6 @@
 //! Reads settings from every source: bytes → fragments → merged inputs.
 //!
-//! `kubeboot::host::machine::sources` reads the bytes, up to a limit. This module has no side effects.
+//! `kubeboot::sources` reads the bytes, up to a limit. This module has no side effects.
 
 mod cloud_config;
 mod command_line;

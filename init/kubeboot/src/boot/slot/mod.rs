@@ -17,11 +17,11 @@ use model::{console_text, paths};
 use tracing::{error, info, warn};
 
 use crate::host::error::{Context, HostError};
-use crate::host::machine::console::Console;
-use crate::host::machine::event_log::EventWriter;
-use crate::host::machine::mounts;
 use crate::host::root::SystemRoot;
 use crate::host::{clock, files};
+use crate::machine::console::Console;
+use crate::machine::event_log::EventWriter;
+use crate::machine::mounts;
 use crate::release::release_store::{MountRelease, ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
 

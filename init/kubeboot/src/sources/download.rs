@@ -61,7 +61,7 @@ mod tests {
     use sha2::{Digest, Sha256};
 
     use crate::api_client::fake_server::{FakeAuthority, create_authority, issue_certificate};
-    use crate::host::machine::sources::download::*;
+    use crate::sources::download::*;
 
     const SETTINGS: &str = "role = 'init'";
 

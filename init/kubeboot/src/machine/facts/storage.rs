@@ -12,7 +12,7 @@ use nix::sys::statvfs::statvfs;
 use tracing::warn;
 
 use crate::host::files::flush::flush_file;
-use crate::host::machine::facts::SystemRoot;
+use crate::machine::facts::SystemRoot;
 
 /// Size of a write in bytes. etcd writes about as much for a small commit, and its documentation tests disks with
 /// this size.
@@ -104,8 +104,8 @@ impl Drop for ProbeFile {
 #[cfg(test)]
 mod tests {
     use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::machine::facts::storage::*;
     use crate::host::sample::create_test_machine;
+    use crate::machine::facts::storage::*;
 
     #[test]
     fn latency_probe_leaves_no_file() {

@@ -130,7 +130,7 @@ pub(super) fn write_with_timeout(device: &mut File, mut bytes: &[u8]) -> io::Res
 mod tests {
     use model::timeline::parse_events;
 
-    use crate::host::machine::event_log::*;
+    use crate::machine::event_log::*;
 
     #[test]
     fn events_of_two_processes_are_appended_to_one_file() {

@@ -165,7 +165,7 @@ pub fn set_host_name(name: &str) -> io::Result<()> {
 mod tests {
     use model::settings::NetworkdFile;
 
-    use crate::host::machine::os::*;
+    use crate::machine::os::*;
 
     fn make_etc_file(path: &str, text: &str) -> EtcFile {
         EtcFile { path: path.into(), mode: 0o4755, contents: text.into() }

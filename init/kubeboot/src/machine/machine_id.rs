@@ -29,7 +29,7 @@ pub fn generate_machine_id() -> io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::machine::machine_id::*;
+    use crate::machine::machine_id::*;
 
     #[test]
     fn generated_ids_differ_and_read_back() {

@@ -7,7 +7,7 @@ use std::io::Read as _;
 use model::facts::ports::RESERVED_PORTS;
 use model::facts::{ListeningSocket, SocketOwner, procfs};
 
-use crate::host::machine::facts::{SystemRoot, list_file_names, read_text_or_empty};
+use crate::machine::facts::{SystemRoot, list_file_names, read_text_or_empty};
 
 /// Lists the listening sockets on reserved ports. Only if there are any does it look for their processes, because
 /// that reads the file descriptors of every process.

@@ -4,7 +4,7 @@ use model::facts::{Fact, ReleaseMount, procfs};
 use model::paths;
 use model::slots::ActiveRelease;
 
-use crate::host::machine::facts::{SystemRoot, read_optional_text};
+use crate::machine::facts::{SystemRoot, read_optional_text};
 
 /// Files that every release contains. Without one of them, some service of the node can't start.
 const RELEASE_FILES: &[&str] = &[

@@ -1,5 +1,6 @@
 //! Reads the sources of settings with size limits: kernel command line, credentials, volumes, the image's own
 //! settings, and settings that were typed on the machine.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads volumes and downloads files")]
 
 mod check;
 mod download;
@@ -22,9 +23,9 @@ use nix::libc;
 use nix::sys::stat::{Mode, SFlag, fstatat};
 use zeroize::Zeroizing;
 
-use crate::host::machine::mounts;
 use crate::host::root::SystemRoot;
 use crate::host::{files, wait};
+use crate::machine::mounts;
 
 /// Links to block devices by file system label (systemd's udev rules).
 const BY_LABEL_DIR: &str = "/dev/disk/by-label";
@@ -414,7 +415,7 @@ mod inputs;
 
 #[cfg(test)]
 mod tests {
-    use crate::host::machine::sources::*;
+    use crate::sources::*;
 
     fn write_file(root: &SystemRoot, path: &str, contents: &str) {
         let path = root.path(path);

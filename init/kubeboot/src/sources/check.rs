@@ -14,8 +14,8 @@ use model::sources::{
 use zeroize::Zeroizing;
 
 use crate::host::error::{Context, HostError};
-use crate::host::machine::sources::{VOLUME_LABELS, read_volume};
 use crate::host::process::run_program;
+use crate::sources::{VOLUME_LABELS, read_volume};
 
 /// Limits the image of a volume, which is unpacked in memory.
 const MAX_IMAGE_BYTES: u64 = 256 << 20;
@@ -106,7 +106,7 @@ fn read_file(path: &Path) -> io::Result<SecretBytes> {
 mod tests {
     use model::settings::Role;
 
-    use crate::host::machine::sources::check::*;
+    use crate::sources::check::*;
 
     #[test]
     fn images_are_read_if_they_have_the_label() {

@@ -111,7 +111,7 @@ pub fn unmount(target: &Path, lazily: bool) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::machine::mounts::*;
+    use crate::machine::mounts::*;
 
     #[test]
     fn proc_is_a_mount_point_and_a_new_directory_is_not() {

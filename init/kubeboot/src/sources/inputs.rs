@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use model::settings::Settings;
 
-use crate::host::machine::sources::*;
+use crate::sources::*;
 
 /// Devices for the volumes, in the order in which the case names them.
 const VOLUME_DEVICES: [&str; 2] = ["vdb", "vdc"];

@@ -200,7 +200,7 @@ pub fn measure_disk_space(root: &SystemRoot) -> Result<DiskSpace, HostError> {
 mod tests {
     use std::os::unix::fs::symlink;
 
-    use crate::host::machine::disk::*;
+    use crate::machine::disk::*;
 
     /// A directory with the sysfs and device files of a machine.
     struct FakeSysfs(tempfile::TempDir);

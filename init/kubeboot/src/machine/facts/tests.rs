@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 
 use model::facts::{InterfaceAddress, KernelVersion, ModuleState, sample};
 
-use crate::host::machine::facts::*;
+use crate::machine::facts::*;
 
 /// A directory with the files of a small virtual machine.
 struct FakeMachine(tempfile::TempDir);

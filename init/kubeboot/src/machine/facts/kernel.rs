@@ -6,7 +6,7 @@ use std::fs;
 use model::facts::kernel::CHECKED_MODULES;
 use model::facts::{Kernel, ModuleState, procfs};
 
-use crate::host::machine::facts::{SystemRoot, read_text_or_empty};
+use crate::machine::facts::{SystemRoot, read_text_or_empty};
 
 /// Looks up the version, the file systems and each module of [`CHECKED_MODULES`].
 pub(super) fn gather_kernel(root: &SystemRoot) -> Kernel {

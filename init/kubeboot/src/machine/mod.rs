@@ -1,0 +1,11 @@
+//! The machine itself: its hardware, disks, operating system and console.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads and configures the machine")]
+
+pub mod console;
+pub mod disk;
+pub mod event_log;
+pub mod facts;
+pub mod machine_id;
+pub mod mounts;
+pub mod oci;
+pub mod os;
