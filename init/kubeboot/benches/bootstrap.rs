@@ -8,10 +8,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use kubeboot::host::clock;
-use kubeboot::host::root::SystemRoot;
 use kubeboot::node::node_files::{digest_startup_files, execute_steps, observe_node_files, write_rendered_files};
 use kubeboot::sources;
+use kubeboot::sys::clock;
+use kubeboot::sys::root::SystemRoot;
 use model::kubernetes::{self, RenderContext, static_pods};
 use model::plan::record::{ClusterRecord, NodeIdentity};
 use model::plan::{self, ControlPlaneSpec};

@@ -8,8 +8,8 @@ use std::fs;
 use std::process::Command;
 use std::time::Instant;
 
-use kubeboot::host::root::SystemRoot;
 use kubeboot::release::staging::IncomingRelease;
+use kubeboot::sys::root::SystemRoot;
 use model::release::ReleaseKeys;
 
 fn main() -> Result<(), Box<dyn Error>> {

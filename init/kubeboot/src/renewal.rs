@@ -13,11 +13,11 @@ use protocol::mesh::MeshKey;
 
 use crate::enrolment::client::{self as enrolment_client, EnrolmentClient, list_known_servers};
 use crate::etcd::MembershipReply;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
 use crate::node::execute::EnrolmentResult;
 use crate::node::{ThisNode, admin_cache, joined_node_files, node_files};
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 /// The result of a renewal.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use kubeboot::host::wait;
+use kubeboot::sys::wait;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -1,13 +1,12 @@
-//! Tests the purity rule of `docs/architecture.md`: only `init/kubeboot/src/host` accesses files, the network,
-//! processes, the clock and randomness, and commands go through it. Clippy enforces the rule; this test guards
-//! the list of exceptions.
+//! Tests the purity rule of `docs/architecture.md`: only the listed modules access files, the network, processes, the
+//! clock and randomness, and commands go through them. Clippy enforces the rule; this test guards the list.
 #![allow(clippy::disallowed_methods, reason = "a test that reads the sources")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Files that may switch off clippy's rule, each for all modules below it: the `host` module itself, and tools
-/// whose purpose is input and output.
+/// Files that may switch off clippy's rule, each for all modules below it: the modules and tools whose
+/// purpose is input and output.
 const EXCEPTIONS: &[&str] = &[
     "image/builder/src/lib.rs",
     "image/builder/src/main.rs",
@@ -23,7 +22,6 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/discovery/mod.rs",
     "init/kubeboot/src/enrolment/mod.rs",
     "init/kubeboot/src/etcd/mod.rs",
-    "init/kubeboot/src/host/mod.rs",
     "init/kubeboot/src/machine/mod.rs",
     "init/kubeboot/src/mesh/mod.rs",
     "init/kubeboot/src/node/mod.rs",
@@ -31,6 +29,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/renewal.rs",
     "init/kubeboot/src/server/mod.rs",
     "init/kubeboot/src/sources/mod.rs",
+    "init/kubeboot/src/sys/mod.rs",
     "init/kubeboot/src/upgrade/mod.rs",
     "init/kubeboot/tests/balancer.rs",
     "init/kubeboot/tests/documents.rs",
@@ -43,8 +42,7 @@ const EXCEPTIONS: &[&str] = &[
 ];
 
 /// Paths to input and output that clippy's rule does not cover.
-const IO_PATHS: &[&str] =
-    &["nix::", "tokio::", "tokio_rustls::", "reqwest::", "sd_notify::", "crate::host", "aws_lc_rs::rand"];
+const IO_PATHS: &[&str] = &["nix::", "tokio::", "tokio_rustls::", "reqwest::", "sd_notify::", "aws_lc_rs::rand"];
 
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate lies in the repository").to_owned()
@@ -91,7 +89,7 @@ fn only_listed_files_disable_the_io_lints() {
     let everywhere = ["init", "image/builder", "qemu-tests"].map(read_rust_files).concat();
     let off = everywhere.iter().filter(|(_, text)| disables_io_lints(text)).map(|(name, _)| name.as_str());
     let unexpected: Vec<&str> = off.filter(|name| !EXCEPTIONS.contains(name)).collect();
-    assert!(unexpected.is_empty(), "input and output belong in init/kubeboot/src/host: {unexpected:?}");
+    assert!(unexpected.is_empty(), "input and output belong in a module that EXCEPTIONS lists: {unexpected:?}");
 }
 
 #[test]
@@ -117,13 +115,13 @@ fn lint_attributes_are_detected_in_any_layout() {
     assert!(!disables_io_lints("// clippy::disallowed_methods holds this\n#[allow(dead_code)]\nfn f() {}"));
 }
 
-/// Tests simulate a power cut by discarding what was not flushed (`host/files/power_cut.rs`). That only works for
+/// Tests simulate a power cut by discarding what was not flushed (`sys/files/power_cut.rs`). That only works for
 /// flushes that go through this file.
 #[test]
 fn files_are_flushed_only_in_flush_rs() {
     let mut elsewhere = Vec::new();
     for (name, text) in
-        read_rust_files("init/kubeboot/src").iter().filter(|(name, _)| !name.ends_with("/host/files/flush.rs"))
+        read_rust_files("init/kubeboot/src").iter().filter(|(name, _)| !name.ends_with("/sys/files/flush.rs"))
     {
         for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
             if ["sync_all(", "sync_data(", "syncfs(", "fsync(", "fdatasync("].iter().any(|flush| line.contains(flush)) {
@@ -131,5 +129,5 @@ fn files_are_flushed_only_in_flush_rs() {
             }
         }
     }
-    assert!(elsewhere.is_empty(), "flush by init/kubeboot/src/host/files/flush.rs: {elsewhere:#?}");
+    assert!(elsewhere.is_empty(), "flush by init/kubeboot/src/sys/files/flush.rs: {elsewhere:#?}");
 }

@@ -1,6 +1,6 @@
 //! Every path that kubeboot reads or writes on a machine.
 //!
-//! The paths are absolute; in tests, `host::SystemRoot` places them below another root.
+//! The paths are absolute; in tests, `sys::root::SystemRoot` places them below another root.
 
 use std::path::{Path, PathBuf};
 

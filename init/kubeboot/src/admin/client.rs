@@ -25,7 +25,7 @@ use crate::admin::ssh_identity::{SshIdentity, SshKeySources};
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::{client as enrolment_client, tls};
 use crate::etcd::backup::MAX_BACKUP_LENGTH;
-use crate::host::{clock, random};
+use crate::sys::{clock, random};
 
 /// Maximum number of messages that the client sends in one handshake.
 const MAX_HANDSHAKE_MESSAGES: usize = 4;

@@ -29,10 +29,10 @@ use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::{ClusterNodeRemoval, NodeRemoval, RemovalLookup};
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
 use crate::mesh::MeshStatusReader;
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
 
 /// The suggested fix if the cluster does not answer.
 const STATUS_HINT: &str = "see how the cluster is: kubeboot status";

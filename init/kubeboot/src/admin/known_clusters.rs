@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use model::token::SECRET_LENGTH;
 use protocol::admin::known_clusters::KnownClusters;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
 
 /// Returns the path of the file.
 ///

@@ -13,7 +13,7 @@ use protocol::admin::redact::Redactor;
 use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, KEEPALIVE_INTERVAL, RequestError};
 use serde::Serialize;
 
-use crate::host::{files, systemd};
+use crate::sys::{files, systemd};
 
 /// Size of the buffer for a program's output, in bytes.
 const READ_BUFFER_SIZE: usize = 16 << 10;
@@ -319,8 +319,8 @@ pub fn stream_program_output(
 #[cfg(test)]
 mod tests {
     use crate::admin::output::*;
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     /// Writes into a borrowed buffer, which the test reads afterwards.
     struct BorrowedSink<'a>(&'a mut Vec<u8>);

@@ -13,11 +13,11 @@ use tracing::warn;
 
 use crate::admin::store::AccountStore;
 use crate::api_client::config_maps::ConfigMapApi;
-use crate::host::clock;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
 use crate::mesh::MeshStatusReader;
 use crate::node::admin_cache;
+use crate::sys::clock;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
 
 /// An API call that has failed after at least this time counts as hanging.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
@@ -150,7 +150,7 @@ mod tests {
     use protocol::mesh::AdminKeySet;
 
     use crate::admin::recorded_admins::*;
-    use crate::host::files;
+    use crate::sys::files;
 
     const ADA: u8 = 1;
     const BOB: u8 = 2;

@@ -11,10 +11,10 @@ use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS, Request
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
 use crate::admin::support_bundle;
-use crate::host::error::HostError;
-use crate::host::process;
-use crate::host::root::SystemRoot;
 use crate::mesh::members_socket;
+use crate::sys::error::HostError;
+use crate::sys::process;
+use crate::sys::root::SystemRoot;
 
 /// Timeout of `kubeboot status`. Its health checks query every service of the node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);

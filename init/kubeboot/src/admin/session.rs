@@ -11,7 +11,7 @@ use tracing::info;
 use crate::admin::output::AnswerSink;
 use crate::admin::service::{AdminService, Caller};
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
-use crate::host::clock;
+use crate::sys::clock;
 
 /// How long the client may take to send its request, and to receive each part of the answer.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);

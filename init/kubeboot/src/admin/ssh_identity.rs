@@ -13,7 +13,7 @@ use protocol::admin::ssh_agent;
 use protocol::enrolment::ssh::{self, SshSignatureError};
 use zeroize::Zeroizing;
 
-use crate::host::error::{Context, HostError};
+use crate::sys::error::{Context, HostError};
 
 /// Timeout of ssh-agent. It may have to ask the user, or wait for the user to touch a hardware token.
 const SSH_AGENT_TIMEOUT: Duration = Duration::from_secs(60);

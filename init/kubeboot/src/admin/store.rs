@@ -15,7 +15,7 @@ use tracing::warn;
 
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::api_client::{RenewableApiClient, fetch_api_servers};
-use crate::host::error::HostError;
+use crate::sys::error::HostError;
 
 /// Maximum number of attempts to change an object while others change it too.
 const MAX_ATTEMPTS: usize = 8;

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
-use crate::host::root::SystemRoot;
-use crate::host::{files, process};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, process};
 
 /// Timeout of each program.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);

@@ -25,14 +25,14 @@ use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refus
 use crate::admin::output::{AnswerSink, write_json};
 use crate::admin::service::Caller;
 use crate::etcd;
-use crate::host::clock;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
 use crate::node::ThisNode;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::release_store::ReleaseStore;
 use crate::release::staging::{self, CopyError, IncomingRelease, RangeReader};
 use crate::release::{releases, slot_table};
+use crate::sys::clock;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
 use crate::upgrade::cluster::rollout::RolloutRequest;
 use crate::upgrade::cluster::store;
 use crate::upgrade::requests;

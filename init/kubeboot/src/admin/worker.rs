@@ -10,8 +10,8 @@ use crate::admin::maintenance;
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
 use crate::enrolment::client as enrolment_client;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
 
 /// Returns whether an ssh public key (wire format) belongs to an admin, or a message that says why this is unknown.
 pub type AdminLookup = dyn Fn(&[u8]) -> Result<bool, HostError> + Send + Sync;

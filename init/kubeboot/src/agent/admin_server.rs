@@ -8,11 +8,11 @@ use tracing::{info, warn};
 
 use crate::admin::output::Programs;
 use crate::agent::Agent;
-use crate::host::clock;
-use crate::host::error::HostError;
 use crate::mesh::controller::MeshController;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::worker::{WorkerServer, build_admin_lookup};
+use crate::sys::clock;
+use crate::sys::error::HostError;
 
 /// Time between attempts to start the server.
 const SERVE_RETRY_INTERVAL: Duration = Duration::from_secs(15);

@@ -10,10 +10,10 @@ use crate::agent::schedule::AgentTask;
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::api_client::{ApiError, fetch_api_servers};
 use crate::etcd::{self, MembershipReply};
-use crate::host::error::HostError;
-use crate::host::{clock, files};
 use crate::mesh::controller::MeshController;
 use crate::renewal;
+use crate::sys::error::HostError;
+use crate::sys::{clock, files};
 
 /// The message after a successful query.
 const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API servers";

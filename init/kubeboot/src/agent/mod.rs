@@ -32,14 +32,14 @@ use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::boot::health;
 use crate::cluster::reconcile;
 use crate::discovery::service::DuplicateClusterWarning;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, systemd, wait};
 use crate::machine::event_log::EventWriter;
 use crate::mesh::controller::MeshController;
 use crate::node::ThisNode;
 use crate::renewal;
 use crate::server::control_plane::EnrolmentServer;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, systemd, wait};
 use crate::upgrade::cluster::store::list_nodes;
 
 /// After this time without an answer from any API server, the node asks a control plane for their addresses, and then

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::agent::{MAX_RETRY_PAUSE, MIN_RETRY_PAUSE};
-use crate::host::wait::Backoff;
+use crate::sys::wait::Backoff;
 
 /// How often a task runs although no watch reported a change, like the resync period of a Kubernetes controller.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);

@@ -18,12 +18,12 @@ use crate::api_client::ApiError;
 use crate::cluster::{health_checks, reconcile};
 use crate::discovery::service;
 use crate::etcd::MembershipReply;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, systemd, wait};
 use crate::machine::event_log::EventWriter;
 use crate::mesh::controller::MeshController;
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, systemd, wait};
 use crate::{etcd, renewal};
 
 impl Agent<'_> {

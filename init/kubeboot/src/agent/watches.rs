@@ -16,7 +16,7 @@ use crate::agent::schedule::AgentTask;
 use crate::api_client::RenewableApiClient;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::watch::WatchTarget;
-use crate::host::{runtime, supervise, wait};
+use crate::sys::{runtime, supervise, wait};
 
 /// Watches stop reading events while this many wait for the agent.
 pub const MAX_QUEUED_CHANGES: usize = 256;

@@ -5,7 +5,7 @@ use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use serde_json::{Value, json};
 
 use crate::api_client::{ApiError, RenewableApiClient};
-use crate::host::error::HostError;
+use crate::sys::error::HostError;
 
 /// API path of the ConfigMaps.
 pub const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps";

@@ -27,8 +27,8 @@ use serde_json::Value;
 use tracing::debug;
 use zeroize::Zeroizing;
 
-use crate::host::error::{Context, ErrorCause, HostError};
-use crate::host::http;
+use crate::sys::error::{Context, ErrorCause, HostError};
+use crate::sys::http;
 
 /// The field manager of the objects that kubeboot applies.
 pub const FIELD_MANAGER: &str = "kubeboot";

@@ -12,7 +12,7 @@ use reqwest::header::ACCEPT;
 use serde::Deserialize;
 
 use crate::api_client::{ApiClient, ApiError, MAX_RESPONSE_SIZE, REQUEST_TIMEOUT};
-use crate::host::random;
+use crate::sys::random;
 
 /// The server ends a watch after this many seconds, plus up to 255 so that nodes don't return at the same moment.
 const MIN_WATCH_SECONDS: u64 = 300;

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::balancer::pipe::PipePool;
 use crate::balancer::shared_state::{ServerConnection, SharedState};
-use crate::host::tcp;
+use crate::sys::tcp;
 
 /// Number of chunks that are forwarded in one direction before other connections get their turn.
 const CHUNKS_PER_TURN: usize = 4;

@@ -20,8 +20,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::balancer::shared_state::{CheckSignals, SharedState};
-use crate::host::error::HostError;
-use crate::host::tcp;
+use crate::sys::error::HostError;
+use crate::sys::tcp;
 
 /// Maximum length of a response, in bytes.
 const MAX_RESPONSE_LENGTH: u64 = 16 << 10;

@@ -27,9 +27,9 @@ use tracing::{info, warn};
 use crate::balancer::health_check::{CheckOutcome, CheckTimeouts};
 use crate::balancer::shared_state::{CheckSignals, CheckTask, SharedState};
 use crate::balancer::watched_file::WatchedFile;
-use crate::host::error::HostError;
-use crate::host::runtime::build_runtime;
-use crate::host::{clock, random, systemd};
+use crate::sys::error::HostError;
+use crate::sys::runtime::build_runtime;
+use crate::sys::{clock, random, systemd};
 
 /// How long a health check waits for the kernel to decide whether a silent machine is gone. The kernel has already sent
 /// a probe without an answer, and gives up within 3 s of the last packet.
@@ -269,7 +269,7 @@ impl BalancerRuntime {
         if self.written_view.as_ref() == Some(&view) {
             return;
         }
-        if let Err(error) = crate::host::files::write_volatile(&self.view_path, view.to_json().as_bytes(), 0o644) {
+        if let Err(error) = crate::sys::files::write_volatile(&self.view_path, view.to_json().as_bytes(), 0o644) {
             warn!("can't write {}: {error}", self.view_path.display());
         }
         systemd::notify_status(&view.summary());

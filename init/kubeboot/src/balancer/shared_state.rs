@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use crate::balancer::BalancerConfig;
 use crate::balancer::health_check::CheckOutcome;
 use crate::balancer::pipe::PipePool;
-use crate::host::clock;
+use crate::sys::clock;
 
 /// Shared by the balancer's loop, its clients' tasks, and its health checks.
 pub(super) struct SharedState {

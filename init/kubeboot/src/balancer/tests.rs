@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::api_client::fake_server::{FakeAuthority, create_authority, issue_certificate};
 use crate::balancer::*;
-use crate::host::wait;
+use crate::sys::wait;
 
 const TEST_CONFIG: BalancerConfig = BalancerConfig {
     max_connections: 4096,
@@ -230,7 +230,7 @@ impl RunningBalancer {
 
     fn set_servers(&self, servers: &[SocketAddr]) {
         let path = self.directory.path().join("endpoints");
-        crate::host::files::write_volatile(&path, render_endpoints(servers).as_bytes(), 0o600).unwrap();
+        crate::sys::files::write_volatile(&path, render_endpoints(servers).as_bytes(), 0o600).unwrap();
     }
 
     fn connect(&self) -> TcpStream {
@@ -413,7 +413,7 @@ fn removed_server_keeps_its_connections_until_the_timeout() {
 #[test]
 fn unreadable_server_list_changes_nothing() {
     let (_authority, _servers, balancer) = start_with_two_servers();
-    crate::host::files::write_volatile(&balancer.directory.path().join("endpoints"), b"{\"format\":", 0o600).unwrap();
+    crate::sys::files::write_volatile(&balancer.directory.path().join("endpoints"), b"{\"format\":", 0o600).unwrap();
     balancer.await_file_checks(3);
     balancer.connect_and_read_name().unwrap();
     balancer.await_health(&["healthy", "healthy"]);

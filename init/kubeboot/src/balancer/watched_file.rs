@@ -61,10 +61,10 @@ mod tests {
         let mut watched = WatchedFile::new(path.clone());
         assert!(watched.read_if_changed().unwrap().is_err());
         assert!(watched.read_if_changed().is_none());
-        crate::host::files::write_volatile(&path, b"one", 0o644).unwrap();
+        crate::sys::files::write_volatile(&path, b"one", 0o644).unwrap();
         assert_eq!(watched.read_if_changed().unwrap().unwrap(), b"one");
         assert!(watched.read_if_changed().is_none());
-        crate::host::files::write_volatile(&path, b"two", 0o644).unwrap();
+        crate::sys::files::write_volatile(&path, b"two", 0o644).unwrap();
         assert_eq!(watched.read_if_changed().unwrap().unwrap(), b"two");
         std::fs::remove_file(&path).unwrap();
         assert!(watched.read_if_changed().unwrap().is_err());

@@ -24,13 +24,13 @@ use protocol::enrolment::message::ConnectionPurpose;
 
 use crate::boot::download_remote_files;
 use crate::boot::reporter::{BootReporter, CommandError};
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
-use crate::host::wait::TimeoutError;
-use crate::host::{clock, files, systemd};
 use crate::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::node::{admin_cache, joined_node_files, node_files, read_active_release, read_membership};
 use crate::sources;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::wait::TimeoutError;
+use crate::sys::{clock, files, systemd};
 
 /// The settings that apply to this boot, merged from the sources and the pinned settings.
 pub struct EffectiveConfig {

@@ -20,13 +20,13 @@ use tracing::{error, warn};
 use crate::api_client::RenewableApiClient;
 use crate::cluster::health_checks::HealthObserver;
 use crate::enrolment::store::EnrolmentStore;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, systemd, wait};
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
 use crate::node::ThisNode;
 use crate::release::releases;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, systemd, wait};
 
 /// The pause between checks early in a boot. It is short, because the node is about to become Ready.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);

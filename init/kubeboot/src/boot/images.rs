@@ -14,12 +14,12 @@ use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
 use tracing::{error, info, warn};
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, process};
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
 use crate::machine::{mounts, oci};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, process};
 
 /// The image that all of kubeboot's own pods run, and whose container holds every pod's namespaces.
 const PAUSE_IMAGE: &str = "kubeboot.local/pause:1";

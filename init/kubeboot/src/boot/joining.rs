@@ -18,11 +18,11 @@ use crate::boot::reporter::{BootReporter, CommandError};
 use crate::boot::{build_setup_error, read_cluster_record};
 use crate::enrolment::client::{EnrolmentClient, describe_servers, list_known_servers, parse_servers};
 use crate::etcd::{EtcdJoinError, MembershipReply};
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, systemd};
 use crate::node::execute::EnrolmentResult;
 use crate::node::joined_node_files;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, systemd};
 use crate::{etcd, node};
 
 /// A shorter check of the etcd membership changed nothing and is not reported.

@@ -32,12 +32,12 @@ pub use remote_files::download_remote_files;
 pub use reporter::{BootReporter, CommandError};
 
 use crate::etcd::{self, snapshots};
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, systemd};
 use crate::machine::event_log::EventWriter;
 use crate::machine::{mounts, os};
 use crate::node::node_files;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, systemd};
 use crate::{discovery, node, sources};
 
 #[derive(Debug, clap::Args)]

@@ -7,9 +7,9 @@ use model::exit::Exit;
 use model::paths;
 use tracing::error;
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, systemd};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, systemd};
 
 /// The check writes, syncs and removes this file.
 const PROBE_FILE: &str = "/var/lib/kubeboot/.os-health";

@@ -9,9 +9,9 @@ use model::settings::{OsFragment, OsSettings, file_policy};
 use model::sources::{RawSources, parse_sources};
 
 use crate::boot::{AddressWait, BootReporter, CommandError, configure_operating_system};
-use crate::host::root::SystemRoot;
-use crate::host::{systemd, wait};
 use crate::sources;
+use crate::sys::root::SystemRoot;
+use crate::sys::{systemd, wait};
 
 /// How long a boot repeats a download before it reports the error. The network comes up during this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,10 +11,10 @@ use model::sources::reset;
 use model::timeline::{BootEvent, EventKind, StepOutcome};
 use serde_json::{Value, json};
 
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, systemd};
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, systemd};
 
 /// An error that ends a command.
 #[derive(Debug, Clone, PartialEq, Eq)]

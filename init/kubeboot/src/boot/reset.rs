@@ -9,11 +9,11 @@ use model::paths;
 use model::sources::reset::{self, ResetDecision};
 use tracing::warn;
 
-use crate::host::files;
-use crate::host::files::directory_removal;
-use crate::host::root::SystemRoot;
 use crate::machine::{machine_id, mounts};
 use crate::sources;
+use crate::sys::files;
+use crate::sys::files::directory_removal;
+use crate::sys::root::SystemRoot;
 
 /// The paths below `/var` that a reset removes in addition to [`paths::STATE`]: the data of a node's programs.
 const REMOVED_PATHS: [&str; 11] = [
@@ -97,9 +97,9 @@ fn remove_state(real: &SystemRoot) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use crate::boot::reset::*;
-    use crate::host::files::directory_removal::tests::create_nested_directories;
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample;
+    use crate::sys::files::directory_removal::tests::create_nested_directories;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample;
 
     fn create_machine() -> (tempfile::TempDir, SystemRoot) {
         let folder = tempfile::tempdir().unwrap();

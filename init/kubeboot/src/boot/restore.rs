@@ -8,10 +8,10 @@ use model::settings::pinned::PinnedSettings;
 
 use crate::boot::{BootReporter, CommandError};
 use crate::etcd::backup;
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
 use crate::release::volume;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// Leaves the machine as a founder that lacks only its own certificates. The pinned settings come last, so a boot
 /// after a power cut restores again.

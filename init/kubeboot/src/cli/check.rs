@@ -12,8 +12,8 @@ use serde_json::json;
 use crate::boot::{AddressWait, BootReporter, CommandError, EffectiveConfig, check_role, download_remote_files};
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
-use crate::host::root::SystemRoot;
 use crate::sources;
+use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -123,7 +123,7 @@ fn describe_role(role: Option<Role>) -> &'static str {
 #[cfg(test)]
 mod tests {
     use crate::cli::check::*;
-    use crate::host::files::write_volatile;
+    use crate::sys::files::write_volatile;
 
     #[test]
     fn likely_mistakes_get_a_note() {

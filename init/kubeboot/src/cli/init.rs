@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{finish_command, print_json};
-use crate::host::root::SystemRoot;
-use crate::host::{files, systemd};
 use crate::sources::{self, ManualSettingsError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, systemd};
 
 /// The unit that runs `kubeboot boot`, which applies the settings.
 pub const BOOT_UNIT: &str = "kubeboot.service";

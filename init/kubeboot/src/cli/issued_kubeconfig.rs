@@ -15,8 +15,8 @@ use zeroize::Zeroizing;
 use crate::boot::CommandError;
 use crate::cli::output::{build_error, print_text};
 use crate::cli::target::Connection;
-use crate::host::files;
 use crate::node::keys;
+use crate::sys::files;
 
 /// A person's kubeconfig. It contains a private key, so it does not implement `Debug`.
 pub struct IssuedKubeconfig {

@@ -16,8 +16,8 @@ use crate::cli::OutputFormat;
 use crate::cli::init::{
     BootProgress, PrintNote, build_input_error, read_token_file, run_with_notes, save_typed_settings, start_boot_unit,
 };
-use crate::host::root::SystemRoot;
 use crate::machine::console::Console;
+use crate::sys::root::SystemRoot;
 
 /// How long the command waits. If the cluster takes longer to answer, the machine keeps asking in the background.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -138,7 +138,7 @@ mod tests {
     use clap::Parser;
 
     use crate::cli::join::*;
-    use crate::host::{files, sample};
+    use crate::sys::{files, sample};
 
     const TOKEN: &str = "kb1w-secret";
 

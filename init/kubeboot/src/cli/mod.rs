@@ -1,5 +1,5 @@
-//! One file for each subcommand. A subcommand gathers facts through `host`, decides with the pure modules, and acts
-//! through `host`.
+//! One file for each subcommand. A subcommand decides with the pure crates, and gathers facts and acts through the
+//! modules below it.
 
 mod admin;
 mod backup;
@@ -39,8 +39,8 @@ use model::settings::redaction::redact_message;
 
 use crate::agent::{self, balancer};
 use crate::boot::{self, health, images, initrd, os_health, slot};
-use crate::host::log;
 use crate::supervisor::{probe, render};
+use crate::sys::log;
 
 /// Turns a booted machine into a Kubernetes node, and swaps its signed releases.
 #[derive(Debug, Parser)]

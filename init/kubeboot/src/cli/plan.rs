@@ -11,7 +11,7 @@ use crate::boot::{
 };
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
-use crate::host::root::SystemRoot;
+use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

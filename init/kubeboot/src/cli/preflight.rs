@@ -8,8 +8,8 @@ use model::settings::Role;
 use crate::boot::{self, BootReporter, CommandError};
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_text};
-use crate::host::root::SystemRoot;
 use crate::machine::facts::{self, LatencyProbe};
+use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

@@ -9,11 +9,11 @@ use zeroize::Zeroizing;
 use crate::boot::CommandError;
 use crate::cli::init::{BootProgress, PrintNote};
 use crate::cli::{init, join};
-use crate::host::root::SystemRoot;
-use crate::host::{files, random};
 use crate::machine::console::Console;
 use crate::release::releases;
 use crate::sources;
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, random};
 
 /// The number of lines that the prompt reads before it gives up, because a serial line can produce endless noise.
 const MAX_LINES: usize = 1000;

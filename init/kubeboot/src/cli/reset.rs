@@ -9,9 +9,9 @@ use serde_json::json;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_json, print_text};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
 use crate::machine::console::{self, Console};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  kubeboot reset          asks first\n  kubeboot reset --yes    does not ask")]

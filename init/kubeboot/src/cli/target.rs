@@ -23,10 +23,10 @@ use crate::admin::ssh_identity::SshKeySources;
 use crate::api_client::RenewableApiClient;
 use crate::boot::CommandError;
 use crate::cli::output::build_error;
-use crate::host::environment::read_variable;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
 use crate::node::ThisNode;
+use crate::sys::environment::read_variable;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 /// The variable that names the node to ask, if `--node` does not.
 const NODE_VARIABLE: &str = "KUBEBOOT_NODE";

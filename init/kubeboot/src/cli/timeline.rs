@@ -9,10 +9,10 @@ use model::timeline::{self, Span, SystemdTimes, UnitTimes};
 
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error};
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, systemd};
 use crate::node;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, systemd};
 
 /// The units whose times the timeline shows.
 const BOOT_UNITS: [&str; 15] = [

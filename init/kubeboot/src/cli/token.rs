@@ -23,10 +23,10 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::random;
-use crate::host::root::SystemRoot;
 use crate::machine::console::{self, Console};
 use crate::sources;
+use crate::sys::random;
+use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

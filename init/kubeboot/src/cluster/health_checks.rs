@@ -8,9 +8,9 @@ use model::kubernetes::containerd::CONTAINER_STATE_DIR;
 
 use crate::api_client::{ApiClient, ApiError};
 use crate::cluster::probe;
-use crate::host::files;
-use crate::host::root::SystemRoot;
 use crate::node::ThisNode;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// etcd's health port on loopback, plain HTTP (`--listen-metrics-urls` in kubeadm).
 const ETCD_HEALTH_PORT: u16 = 2381;

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use crate::cluster::node_removal::RemovalStepError;
 use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
 use crate::cluster::reconcile;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, process};
 use crate::node::ThisNode;
 use crate::release::staging::lock_maintenance;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, process};
 
 /// Returns whether pods have another node to move to.
 pub fn has_other_nodes(root: &SystemRoot, this_node: &ThisNode) -> Result<bool, HostError> {

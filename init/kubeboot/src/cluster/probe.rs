@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use model::health::dns;
 
-use crate::host::http;
+use crate::sys::http;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -30,7 +30,7 @@ pub fn send_http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String
 /// A message: the server did not answer in time, returned an error code, or has no address.
 pub fn resolve_name(server: IpAddr, name: &str) -> Result<IpAddr, String> {
     // The id need not be random: only the server sees it, because this machine controls the source port and the path.
-    let id = crate::host::clock::monotonic().subsec_micros() as u16;
+    let id = crate::sys::clock::monotonic().subsec_micros() as u16;
     let question = dns::encode_query(id, name, server).ok_or_else(|| format!("{name:?} is not a valid domain name"))?;
     let unspecified: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::{ApiClient, ApiError};
-use crate::host::systemd;
+use crate::sys::systemd;
 
 /// Leases of the control plane's components. Each one names the current leader.
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";

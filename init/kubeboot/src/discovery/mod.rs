@@ -22,9 +22,9 @@ use protocol::discovery::{
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 
-use crate::host::error::{Context, HostError};
-use crate::host::runtime::{build_runtime, sleep_until};
-use crate::host::{clock, random};
+use crate::sys::error::{Context, HostError};
+use crate::sys::runtime::{build_runtime, sleep_until};
+use crate::sys::{clock, random};
 
 /// After this many datagrams, a receiver pauses for [`BUSY_PAUSE`], so that a flood never takes the CPU from the node.
 const DATAGRAMS_PER_PAUSE: usize = 64;

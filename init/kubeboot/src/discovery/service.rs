@@ -16,10 +16,10 @@ use protocol::enrolment;
 use tracing::{info, warn};
 
 use crate::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
-use crate::host::error::{Context, HostError};
-use crate::host::runtime::{build_runtime, sleep_until, spawn_thread};
-use crate::host::{clock, random, supervise, systemd};
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::runtime::{build_runtime, sleep_until, spawn_thread};
+use crate::sys::{clock, random, supervise, systemd};
 
 /// How long the service waits for answers to its own query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -167,7 +167,7 @@ mod tests {
     use crate::discovery::discover_on_network;
     use crate::discovery::service::*;
     use crate::discovery::tests::{build_unicast_network, list_test_networks};
-    use crate::host::wait;
+    use crate::sys::wait;
 
     const BOOTSTRAP_KEY: [u8; 32] = [7; 32];
 

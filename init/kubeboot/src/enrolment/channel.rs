@@ -18,9 +18,9 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
 use crate::enrolment::tls;
-pub use crate::host::framing::ChannelError;
-use crate::host::framing::{read_message, write_message};
-use crate::host::runtime::build_runtime;
+pub use crate::sys::framing::ChannelError;
+use crate::sys::framing::{read_message, write_message};
+use crate::sys::runtime::build_runtime;
 
 /// The timeouts of a connection.
 #[derive(Debug, Clone, Copy)]

@@ -19,11 +19,11 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::api_client::{ApiClient, fetch_api_servers};
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, random};
 use crate::node::keys::{self, CertificateSigner};
 use crate::node::{ThisNode, mesh_key};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, random};
 
 /// Builds the grant for the node's role. Reads the keys from disk each time, so none stays in this process's memory.
 ///

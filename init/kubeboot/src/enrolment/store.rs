@@ -14,8 +14,8 @@ use serde_json::Value;
 use tracing::warn;
 
 use crate::api_client::config_maps::ConfigMapApi;
-use crate::host::error::HostError;
-use crate::host::random;
+use crate::sys::error::HostError;
+use crate::sys::random;
 
 /// Limits the requests of one admission. `AdmissionTransaction` needs far fewer.
 const MAX_API_REQUESTS: usize = 64;

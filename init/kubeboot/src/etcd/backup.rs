@@ -15,10 +15,10 @@ use model::settings::shared::{self, SharedSettings};
 use zeroize::Zeroizing;
 
 use crate::etcd::snapshots::WorkFolder;
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// The only type of admin key that age can encrypt for.
 pub const RECIPIENT_KEY_TYPE: &str = "ssh-ed25519";
@@ -117,8 +117,8 @@ fn write_restored_keys(root: &SystemRoot, keys: &[(&str, u32, &[u8])]) -> Result
 #[cfg(test)]
 mod tests {
     use crate::etcd::backup::*;
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     #[test]
     fn restored_keys_in_new_folders_survive_a_power_cut() {

@@ -11,8 +11,8 @@ use std::io;
 use model::paths;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// Makes each change of etcd's directories reach the disk before its system call returns, as `chattr +D` does.
 /// Directories that etcd creates later inherit the attribute.

@@ -12,11 +12,11 @@ use crate::etcd::{
     EtcdApi, EtcdGateway, MembershipReply, find_healthy_member, format_client_url, format_peer_url,
     list_other_client_urls, save_endpoints, save_membership,
 };
-use crate::host::error::{Context, HostError};
-use crate::host::files::directory_removal;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, wait};
 use crate::node::{observe, read_membership};
+use crate::sys::error::{Context, HostError};
+use crate::sys::files::directory_removal;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, wait};
 
 /// The first pause while another machine joins, or while etcd is not healthy enough for a new member. Each further
 /// pause is twice as long.

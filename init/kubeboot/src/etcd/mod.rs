@@ -22,10 +22,10 @@ use serde_json::Value;
 use tracing::info;
 
 use crate::api_client::{ApiClient, ApiError};
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, systemd};
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, systemd};
 
 pub(crate) fn save_membership(root: &SystemRoot, membership: &Membership) -> Result<(), HostError> {
     files::write_atomic(&root.path(paths::ETCD_MEMBERSHIP), membership.to_json().as_bytes(), 0o600)

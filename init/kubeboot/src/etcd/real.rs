@@ -7,9 +7,9 @@ use model::{etcd, paths};
 use serde_json::{Value, json};
 
 use crate::etcd::make_renames_durable;
-use crate::host::root::SystemRoot;
-use crate::host::{process, wait};
 use crate::server::tests::real::{TestProcess, read_log_end, spawn_program};
+use crate::sys::root::SystemRoot;
+use crate::sys::{process, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -16,12 +16,12 @@ use model::preflight::format_size;
 use nix::fcntl::Flock;
 
 use crate::etcd::{format_client_url, format_peer_url};
-use crate::host::error::{Context, HostError};
-use crate::host::files::flush::flush_file_system;
-use crate::host::root::SystemRoot;
-use crate::host::tcp::check_port;
-use crate::host::{files, process, random};
 use crate::machine::disk::measure_disk_space;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files::flush::flush_file_system;
+use crate::sys::root::SystemRoot;
+use crate::sys::tcp::check_port;
+use crate::sys::{files, process, random};
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The data that the latest restore has replaced. It stays until the next restore.
@@ -184,8 +184,8 @@ fn remove_folder(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use crate::etcd::snapshots::*;
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     /// Writes the folder of an etcd member, without a flush.
     fn write_member(folder: &Path, contents: &str) {

@@ -8,8 +8,8 @@ use model::etcd::peers::{CONTROL_PLANE_QUERY_INTERVAL, SILENCE_TIMEOUT};
 
 use crate::etcd::joining::{EtcdJoin, RetryPause};
 use crate::etcd::*;
-use crate::host::error::HostError;
 use crate::node::read_membership;
+use crate::sys::error::HostError;
 
 /// A simulated etcd cluster. Its clock advances by one second at each pause.
 struct FakeCluster {

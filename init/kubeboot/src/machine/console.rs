@@ -11,9 +11,9 @@ use nix::libc;
 use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
 
-use crate::host::environment::read_variable;
-use crate::host::root::SystemRoot;
 use crate::machine::event_log::write_with_timeout;
+use crate::sys::environment::read_variable;
+use crate::sys::root::SystemRoot;
 
 /// Limits an input line, in bytes. The rest of a longer line is dropped.
 const MAX_LINE_LENGTH: usize = 512;
@@ -242,8 +242,8 @@ fn strip_control_sequences(line: &str) -> String {
 mod tests {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-    use crate::host::sample::create_test_machine;
     use crate::machine::console::*;
+    use crate::sys::sample::create_test_machine;
 
     #[test]
     fn lines_are_bounded_and_trimmed() {

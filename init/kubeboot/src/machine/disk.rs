@@ -13,9 +13,9 @@ use model::paths;
 use model::upgrade::surroundings::DiskSpace;
 use nix::sys::stat::{major, minor};
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, process};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, process};
 
 /// Limits the devices that are followed from the mounted one down to a disk.
 const MAX_DEVICES: usize = 16;

@@ -12,8 +12,8 @@ use nix::libc;
 use nix::sys::termios::{self, SetArg};
 use tracing::warn;
 
-use crate::host::clock;
-use crate::host::root::SystemRoot;
+use crate::sys::clock;
+use crate::sys::root::SystemRoot;
 
 /// Longest wait for a serial device that accepts no data, because nobody reads from it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,7 +118,7 @@ pub(super) fn write_with_timeout(device: &mut File, mut bytes: &[u8]) -> io::Res
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) if error.kind() == ErrorKind::WouldBlock && last_progress.elapsed() < WRITE_TIMEOUT => {
-                crate::host::wait::sleep(Duration::from_millis(5));
+                crate::sys::wait::sleep(Duration::from_millis(5));
             }
             Err(error) => return Err(error),
         }

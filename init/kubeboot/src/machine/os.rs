@@ -7,8 +7,8 @@ use std::path::Path;
 use model::settings::file_policy::{self, parse_sysctls};
 use model::settings::{EtcFile, OsSettings, is_host};
 
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// Drop-in that sets the time servers (timesyncd.conf(5)).
 const TIMESYNCD_CONFIG: &str = "/run/systemd/timesyncd.conf.d/50-kubeboot.conf";

@@ -15,13 +15,13 @@ use tracing::info;
 
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::enrolment::client as enrolment_client;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, random};
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
 use crate::node::{ThisNode, mesh_key};
 use crate::renewal;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, random};
 
 /// How often to look up the control planes' names while other members answer. The mesh itself needs no names
 /// then.

@@ -13,9 +13,9 @@ use protocol::mesh::record::{MAX_RECORD, Record, RecordKind};
 use protocol::mesh::store::RecordStore;
 use protocol::mesh::{disk_format, publish};
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 /// Extension of a record's file. The name before it is the record's id, in 16 hexadecimal digits.
 const RECORD_EXTENSION: &str = "record";
@@ -172,9 +172,9 @@ mod tests {
     use protocol::mesh::record::SignerCertificate;
     use protocol::mesh::{AdminKeySet, NodeId};
 
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
     use crate::mesh::disk::*;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     fn build_file_versions(inode: u64) -> Vec<FileVersion> {
         vec![(PathBuf::from("a.record"), inode, 1, 0)]

@@ -26,9 +26,6 @@ use tracing::{debug, info};
 use zeroize::Zeroizing;
 
 use crate::enrolment::issue;
-use crate::host::error::{Context, HostError};
-use crate::host::runtime::sleep_until;
-use crate::host::{clock, files, random};
 use crate::mesh::members_socket::MembersSocket;
 use crate::mesh::signer::RecordSigner;
 use crate::mesh::stream::StreamEvent;
@@ -37,6 +34,9 @@ use crate::mesh::tls::MeshTlsConfig;
 use crate::mesh::{DriverConfig, MeshCommand, SharedState, disk};
 use crate::node::keys::{self, Ed25519Key};
 use crate::node::mesh_key;
+use crate::sys::error::{Context, HostError};
+use crate::sys::runtime::sleep_until;
+use crate::sys::{clock, files, random};
 
 /// Maximum time between two checks whether records are still valid.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(60);

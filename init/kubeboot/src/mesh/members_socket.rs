@@ -17,8 +17,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// Maximum number of clients that are answered at the same time.
 const MAX_CONCURRENT_ANSWERS: usize = 4;

@@ -29,12 +29,12 @@ use protocol::mesh::publish::{ClusterFacts, KnownAdmins};
 use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::runtime::{build_runtime, spawn_thread};
-use crate::host::{clock, supervise};
 use crate::mesh::driver::{DriverExit, MeshDriver};
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::runtime::{build_runtime, spawn_thread};
+use crate::sys::{clock, supervise};
 
 /// Maximum number of queued commands. Further ones are dropped; the agent sends them again in its next round.
 const MAX_QUEUED_COMMANDS: usize = 32;

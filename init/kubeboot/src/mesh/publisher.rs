@@ -14,9 +14,9 @@ use protocol::mesh::{AdminKeySet, NodeId};
 use tracing::info;
 
 use crate::api_client::config_maps::ConfigMapApi;
-use crate::host::clock;
-use crate::host::error::HostError;
 use crate::mesh::{MeshCommand, MeshHandle};
+use crate::sys::clock;
+use crate::sys::error::HostError;
 
 /// Publishes the cluster's facts in the mesh. Its state lasts from one round to the next.
 #[derive(Debug, Default)]

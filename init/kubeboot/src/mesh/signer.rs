@@ -8,9 +8,9 @@ use protocol::mesh::record::SignerCertificate;
 use protocol::mesh::{NodeId, Record};
 
 use crate::enrolment::issue;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
 use crate::node::keys::{self, Ed25519Key};
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
 
 /// A record key with its certificate. Holds a secret, so it has no `Debug`.
 pub struct RecordSigner {

@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
-use crate::host::framing::{ChannelError, read_message, write_message};
-use crate::host::tcp::{Keepalive, open_connection};
 use crate::mesh::tls;
+use crate::sys::framing::{ChannelError, read_message, write_message};
+use crate::sys::tcp::{Keepalive, open_connection};
 
 /// Timeout for the TCP and TLS handshakes together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,10 +13,10 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tracing::{debug, warn};
 use zeroize::Zeroizing;
 
-use crate::host::clock;
-use crate::host::framing::ChannelError;
 use crate::mesh::stream::{HandshakeResult, StreamEvent, StreamTask, accept_peer, connect_to_peer};
 use crate::mesh::tls::MeshTlsConfig;
+use crate::sys::clock;
+use crate::sys::framing::ChannelError;
 
 /// Limits on streams that other nodes open: how many at once, and how fast. The mesh itself accepts twelve.
 const CONNECTION_LIMITS: ConnectionLimits =

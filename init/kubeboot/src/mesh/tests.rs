@@ -20,13 +20,13 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::api_client::config_maps::ConfigMapApi as _;
-use crate::host::log::capture_log;
-use crate::host::{files, wait};
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::*;
 use crate::node::keys::{self, Ed25519Key};
 use crate::node::mesh_key;
 use crate::server::tests::InMemoryConfigMaps;
+use crate::sys::log::capture_log;
+use crate::sys::{files, wait};
 
 const CLUSTER_ID: [u8; 16] = [5; 16];
 /// Far longer than any condition here takes.

@@ -18,7 +18,7 @@ use rustls::{
 };
 
 use crate::enrolment::tls::build_crypto_provider;
-use crate::host::error::{Context, HostError};
+use crate::sys::error::{Context, HostError};
 
 /// The protocol name that both sides negotiate (ALPN, RFC 7301).
 const ALPN_PROTOCOL: &[u8] = b"kubeboot-mesh/1";

@@ -12,9 +12,9 @@ use protocol::admin::objects::AdminObject;
 use protocol::enrolment::ssh;
 use tracing::warn;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// How long to wait while another process updates the cache.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -120,8 +120,8 @@ mod tests {
 
     use protocol::admin::sample::public_line;
 
-    use crate::host::sample;
     use crate::node::admin_cache::*;
+    use crate::sys::sample;
 
     const ADA: u8 = 1;
     const BOTH_KEYS: [u8; 2] = [ADA, 2];

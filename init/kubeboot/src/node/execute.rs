@@ -18,13 +18,13 @@ use protocol::enrolment::join_handshake::EnrolledNode;
 use protocol::mesh::disk_format;
 use zeroize::Zeroizing;
 
-use crate::host::error::{ErrorCause, HostError};
-use crate::host::files::directory_removal;
-use crate::host::files::file_batch::FileBatch;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, random};
 use crate::node::keys::{self, CertificateSigner, KeyError};
 use crate::node::mesh_key;
+use crate::sys::error::{ErrorCause, HostError};
+use crate::sys::files::directory_removal;
+use crate::sys::files::file_batch::FileBatch;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, random};
 
 /// A step failed. The files on disk are unchanged, and the next boot continues from there.
 #[derive(Debug, thiserror::Error)]

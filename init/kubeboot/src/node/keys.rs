@@ -15,8 +15,8 @@ use rcgen::{
 };
 use zeroize::Zeroizing;
 
-use crate::host::error::HostError;
-use crate::host::random;
+use crate::sys::error::HostError;
+use crate::sys::random;
 
 /// A key or certificate could not be generated or read.
 #[derive(Debug, thiserror::Error)]

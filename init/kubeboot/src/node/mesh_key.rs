@@ -4,9 +4,9 @@ use model::paths;
 use protocol::mesh::{MeshKey, disk_format};
 use zeroize::Zeroizing;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// Reads the mesh key.
 ///

@@ -22,9 +22,9 @@ use model::slots::ActiveRelease;
 use serde::de::DeserializeOwned;
 
 use crate::api_client::{ApiClient, ApiError};
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// The kubeconfig of the administrator whom RBAC can't lock out. It works from bootstrap on, before any role
 /// binding exists.

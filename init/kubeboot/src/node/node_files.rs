@@ -16,12 +16,12 @@ use model::token::Seed;
 use nix::fcntl::{Flock, FlockArg};
 use sha2::{Digest, Sha256};
 
-use crate::host::error::{Context, HostError};
-use crate::host::files::file_batch::FileBatch;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
 use crate::node::execute::{PlanExecutor, StepError};
 use crate::node::observe;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files::file_batch::FileBatch;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 /// Locked by the process that changes the node's files, so that boot and agent never change them at the same
 /// time.

@@ -9,7 +9,7 @@ use model::paths;
 use model::plan::observed_files::{DataSize, EtcdDataSize, ObservedEntry, ObservedFiles};
 use zeroize::Zeroizing;
 
-use crate::host::root::SystemRoot;
+use crate::sys::root::SystemRoot;
 
 /// Maximum size of a file to read. All of kubeboot's files are far smaller, and a damaged disk must not fill the
 /// memory.
@@ -39,7 +39,7 @@ fn measure_database(root: &SystemRoot) -> DataSize {
 }
 
 fn measure_wal(root: &SystemRoot) -> DataSize {
-    let files = match crate::host::files::list_directory(&root.path(paths::ETCD_WAL)) {
+    let files = match crate::sys::files::list_directory(&root.path(paths::ETCD_WAL)) {
         Ok(files) => files,
         Err(error) => return treat_missing_as_empty(&error),
     };

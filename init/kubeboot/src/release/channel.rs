@@ -5,11 +5,11 @@ use model::release::manifest::Digest;
 use model::release::{ReleaseVersion, TargetVersion};
 use model::settings::Settings;
 
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
 use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
 use crate::release::{releases, slot_table};
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
 
 pub struct ReleaseChannel {
     url: String,

@@ -9,10 +9,10 @@ use model::settings::Settings;
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::{NoProxy, Proxy, StatusCode, Url, header};
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{http, wait};
 use crate::release::staging::RangeReader;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{http, wait};
 
 /// How long one range may take, with all its attempts. The admin's client waits only a little longer for progress.
 pub const RANGE_TIMEOUT: Duration = Duration::from_secs(80);

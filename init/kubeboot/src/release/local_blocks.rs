@@ -11,8 +11,8 @@ use model::paths;
 use model::release::verity::{BLOCK_SIZE, BlockVerifier};
 use model::release::{ReleaseKeys, ReleaseReadError};
 
-use crate::host::root::SystemRoot;
 use crate::release::releases::{list_stored_files, locate_release_file};
+use crate::sys::root::SystemRoot;
 
 #[derive(Default)]
 pub struct LocalBlocks {

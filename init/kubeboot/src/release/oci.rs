@@ -6,10 +6,10 @@ use reqwest::{Url, header};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::host::error::{Context, HostError};
-use crate::host::http;
-use crate::host::root::SystemRoot;
 use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
+use crate::sys::error::{Context, HostError};
+use crate::sys::http;
+use crate::sys::root::SystemRoot;
 
 /// Resolves `oci://HOST/NAME:TAG` or `oci://HOST/NAME@DIGEST` once, so that a tag which moves later changes nothing.
 /// The machine's `registry.mirrors` come first, as for container images.

@@ -12,10 +12,10 @@ use model::release::verity::BLOCK_SIZE;
 use model::slots::{ReleaseLocation, UnusableReleaseError};
 use nix::libc;
 
-use crate::host::root::SystemRoot;
-use crate::host::{files, process};
 use crate::machine::mounts;
 use crate::release::release_store::StoredRelease;
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, process};
 
 /// Longest time for creating or removing a loop device or a dm-verity target. veritysetup waits for udev, which is busy
 /// with all other devices at a boot.

@@ -13,12 +13,12 @@ use model::slots::{
 };
 use tracing::warn;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
 use crate::release::releases::locate_release_file;
 use crate::release::staging::IncomingRelease;
 use crate::release::{releases, slot_table};
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// The releases on this machine, and what its OS image accepts.
 pub struct ReleaseStore {

@@ -9,9 +9,9 @@ use model::release::manifest::{Digest, OsImageInfo};
 use model::release::{self, ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
 use model::upgrade::os_image::RunningOsImage;
 
-use crate::host::error::HostError;
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::error::HostError;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// Maximum number of files below [`paths::RELEASES`] that are examined. Two slots use one each; interrupted stagings
 /// may have left more.

@@ -7,11 +7,11 @@ use model::release::{ReleaseManifest, sample};
 use model::slots::{Slot, SlotEvent, Slots};
 use model::upgrade::UpgradeOptions;
 
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::slot_table;
 use crate::release::staging::{self, IncomingRelease, RangeReader};
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
 
 impl RangeReader for Vec<u8> {
     fn length(&mut self) -> io::Result<u64> {

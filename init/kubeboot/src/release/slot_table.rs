@@ -7,9 +7,9 @@ use model::release::manifest::Digest;
 use model::slots::{self, Slot, SlotEvent, SlotTableError, Slots, TransitionError};
 use tracing::warn;
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 

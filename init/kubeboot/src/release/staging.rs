@@ -16,13 +16,13 @@ use model::upgrade::UpgradeOptions;
 use model::upgrade::minor::MinorUpgrade;
 use nix::fcntl::Flock;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files::flush::flush_file;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::releases::locate_release_file;
 use crate::release::slot_table;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files::flush::flush_file;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 /// How many bytes are read, verified and written at once.
 const CHUNK_LENGTH: usize = if cfg!(test) { 4096 } else { 1 << 20 };

@@ -11,14 +11,14 @@ use model::settings::Settings;
 use model::slots::{Slot, SlotEvent};
 use sha2::{Digest as _, Sha256};
 
-use crate::host::files::power_cut::record_power_cuts;
-use crate::host::files::{self, disk_space};
 use crate::release::download::ReleaseDownload;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::oci::open_artifact;
 use crate::release::releases::locate_release_file;
 use crate::release::sample::{TestMachine, build_release};
 use crate::release::staging::{IncomingRelease, RangeReader, lock_maintenance};
+use crate::sys::files::power_cut::record_power_cuts;
+use crate::sys::files::{self, disk_space};
 
 fn count_files(machine: &TestMachine) -> usize {
     files::list_directory(&machine.root.path(paths::RELEASES)).unwrap().len()

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use model::upgrade::source::VolumeFile;
 
-use crate::host::error::{Context, HostError};
-use crate::host::{files, process};
 use crate::release::staging::open_regular_file;
+use crate::sys::error::{Context, HostError};
+use crate::sys::{files, process};
 
 const MOUNT_POINT: &str = "/run/kubeboot/media";
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(45);

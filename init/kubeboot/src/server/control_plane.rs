@@ -27,13 +27,13 @@ use crate::api_client::config_maps::ConfigMapApi;
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, random, tcp};
 use crate::mesh::MeshStatusReader;
 use crate::node::ThisNode;
 use crate::node::keys::Ed25519Key;
 use crate::server;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, random, tcp};
 
 /// Serves admins, and admits machines after [`EnrolmentServer::open`].
 pub struct EnrolmentServer {

@@ -44,9 +44,9 @@ use crate::admin::service::{AdminService, Caller};
 use crate::admin::session;
 use crate::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
 use crate::enrolment::tls;
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::runtime::{build_runtime, run_blocking, spawn_thread};
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::runtime::{build_runtime, run_blocking, spawn_thread};
 
 /// Limits the connections that wait in the kernel to be accepted.
 const LISTEN_BACKLOG: i32 = 1024;

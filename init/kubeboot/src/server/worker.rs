@@ -22,13 +22,13 @@ use crate::admin::service::AdminService;
 use crate::admin::worker::{AdminLookup, WorkerAdmin};
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{files, random, tcp};
 use crate::mesh::{MeshStatusReader, disk};
 use crate::node::ThisNode;
 use crate::node::keys::Ed25519Key;
 use crate::server;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, random, tcp};
 
 /// Serves admins on a worker. It has no `Debug`, because it holds the node key.
 pub struct WorkerServer {

@@ -13,9 +13,9 @@ use model::sources::{
 };
 use zeroize::Zeroizing;
 
-use crate::host::error::{Context, HostError};
-use crate::host::process::run_program;
 use crate::sources::{VOLUME_LABELS, read_volume};
+use crate::sys::error::{Context, HostError};
+use crate::sys::process::run_program;
 
 /// Limits the image of a volume, which is unpacked in memory.
 const MAX_IMAGE_BYTES: u64 = 256 << 20;

@@ -6,9 +6,9 @@ use model::sources::{MAX_SOURCE_BYTES, RemoteFile, SecretBytes};
 use reqwest::Url;
 use reqwest::redirect::Policy;
 
-use crate::host::error::{Context, HostError};
-use crate::host::http;
-use crate::host::root::SystemRoot;
+use crate::sys::error::{Context, HostError};
+use crate::sys::http;
+use crate::sys::root::SystemRoot;
 
 /// Time limit for one download.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);

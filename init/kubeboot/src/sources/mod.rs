@@ -23,9 +23,9 @@ use nix::libc;
 use nix::sys::stat::{Mode, SFlag, fstatat};
 use zeroize::Zeroizing;
 
-use crate::host::root::SystemRoot;
-use crate::host::{files, wait};
 use crate::machine::mounts;
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, wait};
 
 /// Links to block devices by file system label (systemd's udev rules).
 const BY_LABEL_DIR: &str = "/dev/disk/by-label";

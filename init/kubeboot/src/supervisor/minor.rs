@@ -11,10 +11,10 @@ use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::TrialOutcome;
 
 use crate::etcd::snapshots;
-use crate::host::error::HostError;
 use crate::release::{slot_table, staging};
 use crate::supervisor::Supervisor;
 use crate::supervisor::trial::LEASE_LOST;
+use crate::sys::error::HostError;
 use crate::upgrade::observer::TrialObserver;
 
 impl Supervisor {

@@ -26,14 +26,14 @@ use model::upgrade::{SupervisorTask, choose_task};
 use tracing::{error, info, warn};
 
 use crate::cluster::maintenance;
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
 use crate::node;
 use crate::release::release_store::{ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
 use crate::upgrade::supervisor_channel::{self, WakeSocket};
 use crate::upgrade::{probe_pod, processes};
 

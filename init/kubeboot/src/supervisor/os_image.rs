@@ -5,10 +5,10 @@ use std::time::Duration;
 use model::slots::{Slot, SlotContent, SlotEvent, Slots};
 use model::upgrade::os_image::{BOOT_TRIES, OsImageTask};
 
-use crate::host::error::{Context, HostError};
-use crate::host::systemd;
 use crate::node;
 use crate::supervisor::Supervisor;
+use crate::sys::error::{Context, HostError};
+use crate::sys::systemd;
 use crate::upgrade::os_image::Esp;
 
 impl Supervisor {

@@ -5,11 +5,11 @@ use model::kubernetes::{self, RenderContext};
 use model::paths;
 use tracing::{error, warn};
 
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
 use crate::node::{ThisNode, node_files};
 use crate::renewal;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

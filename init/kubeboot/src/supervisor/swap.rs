@@ -18,13 +18,13 @@ use tracing::warn;
 
 use crate::cluster::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver};
 use crate::cluster::{maintenance, probe};
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, process, systemd, wait};
 use crate::node::{self, ThisNode};
 use crate::release::release_mount;
 use crate::release::release_store::StoredRelease;
 use crate::supervisor::Supervisor;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, process, systemd, wait};
 use crate::upgrade::observer::{TrialObserver, read_last_message};
 use crate::upgrade::processes::{list_release_processes, stop_processes};
 

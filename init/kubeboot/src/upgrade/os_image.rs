@@ -4,13 +4,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::host::error::{Context, HostError};
-use crate::host::files::flush::flush_file_system;
-use crate::host::root::SystemRoot;
-use crate::host::{files, process};
 use crate::machine::{disk, mounts};
 use crate::release::release_store::replace_link;
 use crate::release::releases;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files::flush::flush_file_system;
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, process};
 use model::paths;
 use model::release::TargetVersion;
 use model::upgrade::os_image::{BOOT_TRIES, BootEntry};
@@ -128,8 +128,8 @@ pub fn write_os_image(root: &SystemRoot, source: &Path, version: TargetVersion) 
 
 #[cfg(test)]
 mod tests {
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
     use crate::upgrade::os_image::*;
 
     const OLD_IMAGE: TargetVersion = TargetVersion::OsImage(1);

@@ -13,9 +13,9 @@ use model::paths;
 use model::settings::Settings;
 use model::upgrade::checks::{PROBE_POD_NAME, PROBE_PORT, build_probe_pod};
 
-use crate::host::root::SystemRoot;
-use crate::host::tcp::check_port;
-use crate::host::{files, random};
+use crate::sys::root::SystemRoot;
+use crate::sys::tcp::check_port;
+use crate::sys::{files, random};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// kube-proxy picks an endpoint for each connection, so several are needed to reach the pods on other nodes.

@@ -10,9 +10,9 @@ use model::upgrade::checks::ReleaseProcess;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::host::files;
-use crate::host::root::SystemRoot;
-use crate::host::wait::{self, TimeoutError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
+use crate::sys::wait::{self, TimeoutError};
 
 pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
     let read_device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());

@@ -4,9 +4,6 @@
 use std::fs::File;
 
 use crate::etcd::snapshots;
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
 use crate::machine::disk::measure_disk_space;
 use crate::node;
 use crate::node::ThisNode;
@@ -17,6 +14,9 @@ use crate::release::release_store::ReleaseStore;
 use crate::release::releases::locate_release_file;
 use crate::release::staging::{IncomingRelease, RangeReader};
 use crate::release::{oci, releases, slot_table, staging, volume};
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
 use crate::upgrade::cluster::store;
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use model::certificates::UnixSeconds;

@@ -8,11 +8,11 @@ use model::paths;
 use model::upgrade::status::{ReleaseStatus, UpgradeProgress};
 use tracing::warn;
 
-use crate::host::error::HostError;
-use crate::host::files;
-use crate::host::root::SystemRoot;
 use crate::node;
 use crate::release::{releases, slot_table};
+use crate::sys::error::HostError;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// The supervisor's end of [`paths::UPGRADE_SOCKET`].
 pub struct WakeSocket(UnixDatagram);

@@ -7,12 +7,12 @@ use model::upgrade::surroundings::{DiskSpace, Surroundings};
 
 use crate::api_client::ApiClient;
 use crate::etcd;
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::tcp::check_port;
 use crate::machine::disk::measure_disk_space;
 use crate::node::ThisNode;
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::tcp::check_port;
 
 /// Returns when the machine booted according to its clock. The result changes only when the clock is set.
 pub fn read_boot_time() -> u64 {

@@ -39,15 +39,15 @@ use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::RemovalLookup;
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, random, wait};
 use crate::node::ThisNode;
 use crate::node::keys::Ed25519Key;
 use crate::server;
 use crate::server::tests::{
     InMemoryConfigMaps, build_limits, real as fixture, start_loopback_server, wait_for_log_line,
 };
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, random, wait};
 
 /// How long a test waits for an expected event.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use model::token::NodeRole;
 use crate::admin::output::{AnswerSink, LineSink};
 use crate::admin::tests::*;
 use crate::cluster::node_removal::{NodeRemoval, RemovalStepError};
-use crate::host::files;
+use crate::sys::files;
 
 /// The state of a simulated removal. Its pods move until the test sets `pods_moved`.
 #[derive(Default)]

@@ -20,12 +20,12 @@ use protocol::mesh::{AdminKeySet, NodeId};
 
 use crate::admin::tests::attacks::{connect_as_admin, connect_channel, receive_error, receive_rejection};
 use crate::admin::tests::*;
-use crate::host::error::HostError;
-use crate::host::files;
 use crate::mesh::disk;
 use crate::node::keys;
 use crate::server::tests::interception::start_tls_interceptor;
 use crate::server::worker::{WorkerServer, build_admin_lookup};
+use crate::sys::error::HostError;
+use crate::sys::files;
 
 /// A worker that serves admins, and its cluster.
 struct TestWorker {

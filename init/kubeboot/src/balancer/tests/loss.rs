@@ -17,9 +17,9 @@ use serde_json::json;
 
 use crate::api_client::ApiClient;
 use crate::balancer::tests::*;
-use crate::host::root::SystemRoot;
-use crate::host::{files, isolated_test, process};
 use crate::server::tests::real::{self, TestProcess};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, isolated_test, process};
 
 /// The balancer should reach another API server within this time after a machine lost its power.
 const RECOVERY_TARGET: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use rustls::ClientConfig;
 
 use crate::balancer::health_check::{HealthCheck, build_tls_config};
 use crate::balancer::tests::*;
-use crate::host::tcp;
+use crate::sys::tcp;
 
 sockopt_impl!(
     /// Filters the packets that a socket receives.

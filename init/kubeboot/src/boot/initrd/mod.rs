@@ -18,11 +18,11 @@ use model::sources::{self, RawSources};
 use model::timeline::EventKind;
 use tracing::{error, warn};
 
-use crate::host::root::SystemRoot;
-use crate::host::{files, wait};
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
 use crate::machine::{machine_id, mounts};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, wait};
 
 /// The directory of the overlay's upper layer and work directory. `/run` is moved to the real root later.
 const OVERLAY_DIRECTORY: &str = "/run/kubeboot/etc";

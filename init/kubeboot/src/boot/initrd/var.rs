@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use model::disk::{self, FsckOutcome, Partition, VarError};
 
-use crate::host::root::SystemRoot;
-use crate::host::{files, wait};
 use crate::machine::{disk as host_disk, mounts};
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, wait};
 
 /// How long the kernel may take to show a new partition.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);

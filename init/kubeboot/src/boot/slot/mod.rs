@@ -16,14 +16,14 @@ use model::timeline::{EventKind, StepOutcome};
 use model::{console_text, paths};
 use tracing::{error, info, warn};
 
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files};
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
 use crate::machine::mounts;
 use crate::release::release_store::{MountRelease, ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}

@@ -5,9 +5,9 @@ use model::slots::Slot;
 use model::slots::SlotEvent::{Commit, Condemn, Fail, Interrupt, RollBack, Schedule, Start};
 
 use crate::boot::slot::*;
-use crate::host::files::disk_space::with_free_bytes;
-use crate::host::files::power_cut::record_power_cuts;
 use crate::release::sample::{TestMachine, build_release};
+use crate::sys::files::disk_space::with_free_bytes;
+use crate::sys::files::power_cut::record_power_cuts;
 
 fn boot(machine: &TestMachine) -> Result<ActiveRelease, HostError> {
     activate_release(&machine.root, &mut |release| Ok(release.file.clone()))

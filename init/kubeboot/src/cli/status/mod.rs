@@ -24,10 +24,10 @@ use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
 use crate::cluster::health_checks::HealthObserver;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, systemd};
 use crate::node::ThisNode;
 use crate::release::{releases, slot_table};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, systemd};
 use crate::upgrade::supervisor_channel;
 use crate::{node, renewal};
 

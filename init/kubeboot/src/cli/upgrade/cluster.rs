@@ -18,7 +18,7 @@ use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, print_json, print_result};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::upgrade::{Args, UpgradeAnswer, print_progress, send_release};
-use crate::host::{clock, wait};
+use crate::sys::{clock, wait};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// `--wait` gives up after this time without a new event.

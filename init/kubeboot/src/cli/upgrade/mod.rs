@@ -26,8 +26,8 @@ use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;
 use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
 use crate::cli::target::{RequestScope, Target};
-use crate::host::{clock, wait};
 use crate::release::staging::{RangeReader, open_regular_file};
+use crate::sys::{clock, wait};
 
 const SUMMARY: &str = "The machine was not upgraded";
 /// How long `--wait` allows for reboots and snapshots, beyond the limits of the drain and the trial.

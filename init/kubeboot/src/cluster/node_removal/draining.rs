@@ -8,8 +8,8 @@ use protocol::admin::AbortError;
 
 use crate::api_client::ApiClient;
 use crate::cluster::node_removal::RemovalStepError;
-use crate::host::error::HostError;
-use crate::host::{clock, wait};
+use crate::sys::error::HostError;
+use crate::sys::{clock, wait};
 
 /// Pause between two listings of the pods that remain.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -24,10 +24,10 @@ use crate::api_client::{ApiClient, ApiError, RenewableApiClient, fetch_api_serve
 use crate::cluster::reconcile;
 use crate::enrolment::store::EnrolmentStore;
 use crate::etcd;
-use crate::host::error::HostError;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, wait};
 use crate::node::ThisNode;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, wait};
 
 /// How long the API servers may take to reject a removed machine. They check for new admission policies once a
 /// second.

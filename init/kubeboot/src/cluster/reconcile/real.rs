@@ -11,10 +11,10 @@ use model::paths;
 use protocol::admin::user::{UserRole, UserSpec};
 
 use crate::cluster::reconcile::*;
-use crate::host::root::SystemRoot;
-use crate::host::{clock, wait};
 use crate::node::keys::CertificateSigner;
 use crate::server::tests::real as fixture;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, wait};
 
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 const NODES_PATH: &str = "/api/v1/nodes";

@@ -28,11 +28,11 @@ use zeroize::Zeroizing;
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::tls;
 use crate::etcd::MembershipReply;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::{clock, files, random, systemd, wait};
 use crate::node::execute::EnrolmentResult;
 use crate::node::keys::{self, Ed25519Key};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, random, systemd, wait};
 use crate::{discovery, etcd};
 
 /// First pause between two rounds. Each further pause is twice as long.

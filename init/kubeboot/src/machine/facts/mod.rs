@@ -12,9 +12,9 @@ use model::facts::{Clock, Dmi, Fact, Facts, MachineId, Network, NodeAddress, OTH
 use model::settings::Settings;
 use model::{paths, plan, preflight};
 
-use crate::host::clock;
-use crate::host::root::SystemRoot;
-use crate::host::wait::{self, TimeoutError};
+use crate::sys::clock;
+use crate::sys::root::SystemRoot;
+use crate::sys::wait::{self, TimeoutError};
 
 mod kernel;
 mod network;

@@ -11,8 +11,8 @@ use nix::libc;
 use nix::sys::statvfs::statvfs;
 use tracing::warn;
 
-use crate::host::files::flush::flush_file;
 use crate::machine::facts::SystemRoot;
+use crate::sys::files::flush::flush_file;
 
 /// Size of a write in bytes. etcd writes about as much for a small commit, and its documentation tests disks with
 /// this size.
@@ -103,9 +103,9 @@ impl Drop for ProbeFile {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
     use crate::machine::facts::storage::*;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     #[test]
     fn latency_probe_leaves_no_file() {

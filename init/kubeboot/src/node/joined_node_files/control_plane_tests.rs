@@ -22,14 +22,14 @@ use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
 use crate::etcd;
-use crate::host::error::HostError;
-use crate::host::files::disk_space;
-use crate::host::root::SystemRoot;
-use crate::host::sample::{NOW, create_test_machine, read_all_files};
 use crate::node::execute::{EnrolmentResult, PlanExecutor};
 use crate::node::joined_node_files::observe_paths;
 use crate::node::keys::{self, CertificateSigner};
 use crate::node::{node_files, read_membership};
+use crate::sys::error::HostError;
+use crate::sys::files::disk_space;
+use crate::sys::root::SystemRoot;
+use crate::sys::sample::{NOW, create_test_machine, read_all_files};
 
 /// The stages of a boot that write many files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

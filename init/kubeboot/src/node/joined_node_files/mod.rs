@@ -8,10 +8,10 @@ use model::certificates::UnixSeconds;
 use model::certificates::expiry::CertificateStatus;
 use model::plan::{self, JoinedNodeSpec, ObservedFiles, PlanStep};
 
-use crate::host::clock;
-use crate::host::root::SystemRoot;
 use crate::node::execute::{EnrolmentResult, PlanExecutor, StepError};
 use crate::node::observe;
+use crate::sys::clock;
+use crate::sys::root::SystemRoot;
 
 /// Reads the state of all files that the plan for a joined node depends on.
 pub fn observe_node_files(root: &SystemRoot, spec: &JoinedNodeSpec) -> ObservedFiles {

@@ -22,12 +22,12 @@ use protocol::enrolment::message::Grant;
 use protocol::mesh::MeshKey;
 use zeroize::Zeroizing;
 
-use crate::host::sample::{
-    NOW, create_test_machine, format_damage_outcomes, format_steps, list_damages, read_all_files,
-};
 use crate::node::joined_node_files::*;
 use crate::node::keys::{self, CertificateSigner};
 use crate::node::mesh_key;
+use crate::sys::sample::{
+    NOW, create_test_machine, format_damage_outcomes, format_steps, list_damages, read_all_files,
+};
 
 /// A cluster that admits the worker.
 struct TestCluster {
@@ -195,7 +195,7 @@ fn damaged_files_are_replaced_or_named_in_the_error() {
             list_damages(contents).into_iter().filter(|(damage, _)| *path != paths::NODE_KEY || *damage != "changed")
         {
             for (path, contents) in &intact_files {
-                crate::host::files::write_volatile(&root.path(path), contents, expected_mode(path)).unwrap();
+                crate::sys::files::write_volatile(&root.path(path), contents, expected_mode(path)).unwrap();
             }
             match damaged_contents {
                 None => std::fs::remove_file(root.path(path)).unwrap(),

@@ -39,10 +39,10 @@ use crate::api_client::config_maps::ConfigMapApi;
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::store::EnrolmentStore;
 use crate::enrolment::tls;
-use crate::host::error::HostError;
-use crate::host::log::capture_log;
-use crate::host::{clock, random, wait};
 use crate::server;
+use crate::sys::error::HostError;
+use crate::sys::log::capture_log;
+use crate::sys::{clock, random, wait};
 
 /// Limits each step of a test.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,12 +10,12 @@ use model::settings::pinned::PinnedSettings;
 use model::{kubernetes, paths};
 
 use crate::api_client::{ApiClient, RenewableApiClient};
-use crate::host::root::SystemRoot;
-use crate::host::{files, wait};
 use crate::node::ThisNode;
 use crate::node::node_files::{execute_steps, observe_node_files};
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::tests::*;
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, wait};
 
 /// The API server's port in tests. It is not the default, because this machine may run an API server of its own.
 pub(crate) const API_PORT: u16 = 16443;

@@ -31,16 +31,16 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use zeroize::Zeroizing;
 
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
-use crate::host::runtime::build_runtime;
-use crate::host::tcp::{CLIENT_KEEPALIVE, open_connection};
 use crate::mesh::tls::MeshTlsConfig;
 use crate::mesh::{members_socket, tls};
 use crate::node::keys;
 use crate::release::releases::locate_release_file;
 use crate::release::staging::RangeReader;
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::runtime::build_runtime;
+use crate::sys::tcp::{CLIENT_KEEPALIVE, open_connection};
 
 const ALPN_PROTOCOL: &[u8] = b"kubeboot-distribution/1";
 const LIMITS: ConnectionLimits = ConnectionLimits { max_connections: 32, max_per_source: 4, burst: 32, per_second: 8 };
@@ -61,7 +61,7 @@ pub fn serve_files(root: &SystemRoot) -> Result<Infallible, HostError> {
         members_socket::query_agent(root)
             .is_ok_and(|view| view.members.iter().any(|it| it.node_key == encode_hex(&peer.0)))
     };
-    run_server(root, crate::host::tcp::open_listener(model::ports::DISTRIBUTION)?, is_member)
+    run_server(root, crate::sys::tcp::open_listener(model::ports::DISTRIBUTION)?, is_member)
 }
 
 struct FileServer {

@@ -3,13 +3,13 @@
 use std::convert::Infallible;
 
 use crate::api_client::ApiClient;
-use crate::host::clock;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
 use crate::node::ThisNode;
 use crate::release::channel::ReleaseChannel;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::{releases, staging};
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
 use crate::upgrade::cluster::store;
 use crate::upgrade::requests;
 use crate::upgrade::requests::OpenSource;

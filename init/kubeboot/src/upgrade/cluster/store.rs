@@ -2,9 +2,9 @@
 
 use crate::api_client::ApiClient;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::host::error::{Context, HostError};
-use crate::host::root::SystemRoot;
 use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
 use model::cluster_upgrade::object;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};

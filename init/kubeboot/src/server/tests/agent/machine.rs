@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 
 use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::cluster::health_checks;
-use crate::host::root::SystemRoot;
 use crate::node::{ThisNode, node_files};
 use crate::renewal;
 use crate::server::tests::agent::network;
 use crate::server::tests::agent::*;
 use crate::server::tests::real::{self, TestProcess};
+use crate::sys::root::SystemRoot;
 
 /// The path of the agent's program, as in the image.
 const KUBEBOOT_PATH: &str = "/usr/bin/kubeboot";

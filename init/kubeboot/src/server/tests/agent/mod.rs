@@ -16,8 +16,8 @@ use machine::ControlPlaneMachine;
 use network::SourceAddresses;
 
 use crate::enrolment::client as enrolment_client;
-use crate::host::isolated_test;
 use crate::server::tests::*;
+use crate::sys::isolated_test;
 
 /// `ETCD=PATH KUBE_APISERVER=PATH KUBEBOOT=PATH cargo test -p kubeboot --lib enrolment::tests::agent -- --ignored
 /// --nocapture`. All three programs must be linked statically, as in a release.

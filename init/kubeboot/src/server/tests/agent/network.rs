@@ -10,8 +10,8 @@ use nix::sys::time::TimeVal;
 use protocol::enrolment::PORT;
 
 use crate::enrolment::channel::AsyncChannel;
-use crate::host::process;
 use crate::server::tests::agent::*;
+use crate::sys::process;
 
 /// The machine's address, which is outside the cluster's ranges.
 pub(super) const MACHINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 10);

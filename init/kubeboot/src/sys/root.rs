@@ -26,7 +26,7 @@ impl SystemRoot {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::root::*;
+    use crate::sys::root::*;
 
     #[test]
     fn absolute_paths_stay_below_the_root() {

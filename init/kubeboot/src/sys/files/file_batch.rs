@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use nix::libc;
 
-use crate::host::files::flush::flush_file_system;
-use crate::host::files::{derive_temp_path, write_contents};
+use crate::sys::files::flush::flush_file_system;
+use crate::sys::files::{derive_temp_path, write_contents};
 
 /// Staged files that are not in place yet.
 #[derive(Debug, Default)]
@@ -118,10 +118,10 @@ impl Drop for FileBatch {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::files::disk_space;
-    use crate::host::files::file_batch::*;
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::disk_space;
+    use crate::sys::files::file_batch::*;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     #[test]
     fn full_disk_leaves_no_staged_files() {

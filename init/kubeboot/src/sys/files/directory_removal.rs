@@ -19,7 +19,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, renameat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-use crate::host::files::flush::flush_file;
+use crate::sys::files::flush::flush_file;
 
 /// Name prefix of a directory that was moved up. Its inode number follows, which makes the name unique.
 const MOVED_PREFIX: &str = ".kubeboot-removed-";
@@ -184,9 +184,9 @@ pub(crate) mod tests {
     use nix::fcntl::openat;
     use nix::sys::stat::{Mode, mkdirat};
 
-    use crate::host::files::directory_removal::*;
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::directory_removal::*;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::sample::create_test_machine;
 
     /// Creates `levels` nested directories below `folder`, with a file in the last one. Its path is too long for the
     /// kernel.

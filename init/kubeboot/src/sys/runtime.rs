@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::host::clock;
-use crate::host::log::inherit_log;
+use crate::sys::clock;
+use crate::sys::log::inherit_log;
 
 /// Stack size of each thread, in bytes. TLS with ML-KEM needs most of it.
 const STACK_SIZE: usize = 1 << 20;

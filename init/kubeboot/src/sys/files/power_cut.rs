@@ -16,7 +16,7 @@ thread_local! {
 /// Runs `action` and returns the states in which a power cut could leave `folder`: at each flush, and after the last
 /// one. Everything in `folder` before the action counts as flushed. Records only flushes of this thread. The
 /// directory has to be on a tmpfs, which does not soon reuse a deleted file's inode number;
-/// [`create_test_machine`](crate::host::sample::create_test_machine) creates one there.
+/// [`create_test_machine`](crate::sys::sample::create_test_machine) creates one there.
 pub(crate) fn record_power_cuts(folder: &Path, action: impl FnOnce()) -> Vec<PowerCut> {
     let mut durable = DurableState::default();
     durable.flush_tree(folder, true);

@@ -1,5 +1,5 @@
 //! Waits until data is on the disk and survives a power cut. All of kubeboot uses these two functions, so that
-//! tests can discard what was not flushed (`host/files/power_cut.rs`).
+//! tests can discard what was not flushed (`sys/files/power_cut.rs`).
 
 use std::fs::File;
 use std::io;
@@ -10,7 +10,7 @@ use std::io;
 /// Those of fsync(2).
 pub fn flush_file(file: &File) -> io::Result<()> {
     #[cfg(test)]
-    crate::host::files::power_cut::record_flush(file);
+    crate::sys::files::power_cut::record_flush(file);
     file.sync_all()
 }
 
@@ -20,7 +20,7 @@ pub fn flush_file(file: &File) -> io::Result<()> {
 /// Those of syncfs(2).
 pub fn flush_file_system(file: &File) -> io::Result<()> {
     #[cfg(test)]
-    crate::host::files::power_cut::record_sync();
+    crate::sys::files::power_cut::record_sync();
     Ok(nix::unistd::syncfs(file)?)
 }
 
@@ -30,7 +30,7 @@ mod tests {
 
     use nix::libc::{EBADF, O_PATH};
 
-    use crate::host::files::flush::*;
+    use crate::sys::files::flush::*;
 
     /// The kernel refuses to flush a file that was opened with `O_PATH`. The error proves that the function called
     /// the kernel.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use model::console_text::LastMessage;
 
-use crate::host::error::HostError;
-use crate::host::wait;
+use crate::sys::error::HostError;
+use crate::sys::wait;
 
 /// First pause before a restart. Each further pause is twice as long.
 const MIN_RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub fn run_with_restarts(mut run: impl FnMut() -> Result<ControlFlow<()>, HostEr
 mod tests {
     use std::sync::mpsc::channel;
 
-    use crate::host::supervise::*;
+    use crate::sys::supervise::*;
 
     #[test]
     fn part_restarts_after_a_panic_until_it_ends() {

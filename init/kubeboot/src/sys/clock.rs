@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::time::{ClockId, clock_gettime};
 
-use crate::host::root::SystemRoot;
+use crate::sys::root::SystemRoot;
 
 /// Returns the time since the kernel started (`CLOCK_MONOTONIC`). systemd's `…TimestampMonotonic` properties use the
 /// same clock.

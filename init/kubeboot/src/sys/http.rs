@@ -10,9 +10,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 
-use crate::host::error::{Context, HostError};
-use crate::host::files;
-use crate::host::root::SystemRoot;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
 
 /// The certificate authorities of the operating system.
 const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";

@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind};
 
 use nix::errno::Errno;
 
-use crate::host::process::ProcessError;
-use crate::host::wait::TimeoutError;
+use crate::sys::process::ProcessError;
+use crate::sys::wait::TimeoutError;
 
 /// Why an operation failed. `Display` prints the whole message; code that decides uses [`HostError::root_cause`].
 #[derive(Debug, thiserror::Error)]
@@ -149,7 +149,7 @@ mod tests {
     use std::time::Duration;
 
     use crate::api_client::fake_server::{create_authority, create_client};
-    use crate::host::error::*;
+    use crate::sys::error::*;
 
     #[test]
     fn cause_survives_context_and_advice() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::host::process::{self, ProcessError};
+use crate::sys::process::{self, ProcessError};
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -116,7 +116,7 @@ pub fn notify_watchdog() {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::systemd::*;
+    use crate::sys::systemd::*;
 
     #[test]
     fn empty_line_separates_the_properties_of_units() {

@@ -1,5 +1,5 @@
-//! The only modules that access files, the network, processes, the clock and randomness.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "all input and output belongs here")]
+//! Files, processes, sockets, systemd, the clock, randomness, the log and the error type. They know nothing of nodes.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it wraps the operating system")]
 
 pub mod clock;
 pub mod environment;

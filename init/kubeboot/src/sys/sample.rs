@@ -7,7 +7,7 @@ use model::certificates::UnixSeconds;
 use model::plan::PlanStep;
 use tempfile::TempDir;
 
-use crate::host::root::SystemRoot;
+use crate::sys::root::SystemRoot;
 
 /// The current time in tests.
 pub(crate) const NOW: UnixSeconds = 1_800_000_000;

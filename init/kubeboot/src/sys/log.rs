@@ -111,7 +111,7 @@ mod tests {
 
     use model::settings::LOG_MODULES;
 
-    use crate::host::log::*;
+    use crate::sys::log::*;
 
     #[test]
     fn line_adds_syslog_prefix_and_stays_one_line() {

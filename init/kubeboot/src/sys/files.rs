@@ -16,8 +16,8 @@ pub use model::paths::derive_temp_path;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
-use crate::host::files::flush::flush_file;
-use crate::host::{clock, wait};
+use crate::sys::files::flush::flush_file;
+use crate::sys::{clock, wait};
 
 /// Pause between two attempts to lock a directory.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -219,9 +219,9 @@ pub(crate) mod disk_space {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::files::power_cut::record_power_cuts;
-    use crate::host::files::*;
-    use crate::host::sample::create_test_machine;
+    use crate::sys::files::power_cut::record_power_cuts;
+    use crate::sys::files::*;
+    use crate::sys::sample::create_test_machine;
 
     #[test]
     fn write_replaces_contents_and_mode_without_leftovers() {

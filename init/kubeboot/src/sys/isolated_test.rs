@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::host::process;
+use crate::sys::process;
 
 /// The directory for the test's mounts. If this variable is set, the process already runs in the new namespaces.
 const DIRECTORY_VARIABLE: &str = "KUBEBOOT_TEST_DIRECTORY";

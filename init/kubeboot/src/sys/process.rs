@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
-use crate::host::runtime::build_runtime;
+use crate::sys::runtime::build_runtime;
 
 /// Maximum number of bytes that are kept of standard output, and of standard error.
 const MAX_OUTPUT_LENGTH: u64 = 4 << 20;
@@ -111,7 +111,7 @@ async fn drain_pipe(pipe: Option<impl AsyncRead + Unpin>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::process::*;
+    use crate::sys::process::*;
 
     #[test]
     fn error_of_a_failed_program_quotes_its_output() {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::host::clock;
+use crate::sys::clock;
 
 /// A condition did not become true in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,7 +97,7 @@ fn compute_jitter() -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::wait::*;
+    use crate::sys::wait::*;
 
     #[test]
     fn wait_ends_when_the_condition_is_true() {
