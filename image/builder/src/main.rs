@@ -74,7 +74,7 @@ struct SourceArgs {
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
     /// Build every binary again without the cache, and compare the bytes (slow)
-    #[arg(long)]
+    #[arg(long, alias = "long")]
     verify_reproducible: bool,
 }
 
@@ -89,10 +89,10 @@ struct ReleaseArgs {
     #[arg(long, value_name = "YYYY-MM-DDTHH:MM:SSZ")]
     expires: Option<Timestamp>,
     /// Lowest release that can be upgraded to this one [default: the first one of the previous minor version]
-    #[arg(long, value_name = "VERSION")]
+    #[arg(long, value_name = "VERSION", alias = "minimum")]
     upgradable_from: Option<ReleaseVersion>,
     /// Lowest release that may run on the data of this one [default: the first one of its minor version]
-    #[arg(long, value_name = "VERSION")]
+    #[arg(long, value_name = "VERSION", alias = "floor")]
     lowest_allowed: Option<ReleaseVersion>,
     /// Machines must reboot to swap to this release, or away from it
     #[arg(long)]
@@ -271,4 +271,19 @@ fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Resu
     let image =
         image::build_image_with_release(cache, &tools, &args.release.clone().into(), &args.to_options(), progress)?;
     Ok((tools, image))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::*;
+
+    #[test]
+    fn former_names_of_flags_mean_the_same() {
+        let parse = |line: String| format!("{:?}", Cli::try_parse_from(line.split(' ')).unwrap());
+        for command in ["release", "image", "boot"] {
+            let former = "--floor 1.37.1-2 --minimum 1.36.2-1 --long";
+            let current = "--lowest-allowed 1.37.1-2 --upgradable-from 1.36.2-1 --verify-reproducible";
+            assert_eq!(parse(format!("builder {command} {former}")), parse(format!("builder {command} {current}")));
+        }
+    }
 }

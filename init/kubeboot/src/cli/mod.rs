@@ -122,6 +122,7 @@ enum Command {
     /// Create and revoke access for people who are not admins
     User(user::Args),
     /// Manage the ssh keys that administer the cluster
+    #[command(alias = "operator")]
     Admin(admin::Args),
     /// Show the journal
     Logs(logs::Args),
@@ -372,6 +373,16 @@ mod tests {
         ] {
             assert!(parse(arguments).is_err(), "{arguments}");
         }
+    }
+
+    #[test]
+    fn operator_is_a_hidden_name_of_admin() {
+        let parse = |arguments: String| format!("{:?}", parse_arguments(arguments.split(' ')).unwrap());
+        for rest in ["list -o json", "add KEY", "add --key-file -", "remove KEY --yes-remove-the-last --output json"] {
+            let [former, current] = ["operator", "admin"].map(|name| format!("kubeboot --node cp-1 {name} {rest}"));
+            assert_eq!(parse(former), parse(current));
+        }
+        assert!(!build_command().render_long_help().to_string().contains("operator"));
     }
 
     #[test]

@@ -268,6 +268,14 @@ pub fn find_key(name: &str) -> Option<&'static SettingKey> {
     KEYS.iter().find(|key| key.name == name)
 }
 
+/// Returns today's name of a setting. Every source accepts a former name as the same key.
+pub fn resolve_former_name(name: &str) -> &str {
+    match name {
+        "operator" => "admin",
+        other => other,
+    }
+}
+
 /// Returns whether `name` is a group of settings, such as `cluster`.
 pub fn is_group(name: &str) -> bool {
     KEYS.iter().any(|key| key.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))

@@ -17,7 +17,7 @@ pub fn parse_command_line(line: &[u8]) -> Fragment {
             fragment.problems.extend(detect_foreign_settings(&parameter));
             continue;
         };
-        let name = name.replace('_', "-");
+        let name = keys::resolve_former_name(name).replace('_', "-");
         // A command for the initrd, not a setting.
         if name == reset::RESET_KEY {
             continue;
@@ -61,7 +61,7 @@ fn detect_misspelt_parameter(parameter: &str) -> Option<SettingError> {
         return None;
     }
     let key = key.to_ascii_lowercase().replace('_', "-");
-    let key = match keys::find_key(&key) {
+    let key = match keys::find_key(keys::resolve_former_name(&key)) {
         Some(key) => key.name,
         None if key == reset::RESET_KEY => reset::RESET_KEY,
         None if head.eq_ignore_ascii_case("kubeboot") => keys::find_nearest_key(&key).unwrap_or("role"),

@@ -23,7 +23,7 @@ pub fn render_toml<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Z
             problems.push(SettingError::unexpected(origin, quote_input(argument), "KEY=VALUE, such as name=cp-1"));
             continue;
         };
-        let name = name.strip_prefix("kubeboot.").unwrap_or(name).replace('_', "-");
+        let name = keys::resolve_former_name(name.strip_prefix("kubeboot.").unwrap_or(name)).replace('_', "-");
         match settings.iter_mut().find(|(previous, _)| *previous == name) {
             Some((_, values)) => values.push(value.to_owned()),
             None => settings.push((name, vec![value.to_owned()])),

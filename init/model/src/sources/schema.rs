@@ -46,7 +46,7 @@ fn read_group(fragment: &mut Fragment, prefix: &str, node: &DocumentNode) {
 
 /// Adds the value of a dotted name. The name may be a setting or a group of settings; any other name is an error.
 pub fn read_setting(fragment: &mut Fragment, name: &str, node: &DocumentNode) {
-    match keys::find_key(name) {
+    match keys::find_key(keys::resolve_former_name(name)) {
         Some(key) => read_key(fragment, key, node),
         None if keys::is_group(name) => read_group(fragment, name, node),
         None if name == reset::RESET_KEY => {

@@ -59,6 +59,38 @@ fn kernel_command_line_accepts_every_kind_of_value() {
 }
 
 #[test]
+fn operator_is_the_key_admin_in_every_source() {
+    let describe_each_source = |name: &str| {
+        let toml = format!("#kubeboot\n{name} = [\"{SSH_KEY}\"]\n");
+        let to_bytes = |text: &str| SecretBytes::new(text.as_bytes().to_vec());
+        let typed = manual::render_toml([format!("{name}={SSH_KEY}").as_str()]).expect("a pair");
+        let credentials = vec![("kubeboot.config".to_owned(), to_bytes(&toml))];
+        [
+            describe_command_line(&format!("kubeboot.{name}=\"{SSH_KEY}\"")),
+            describe_user_data(toml.as_bytes()),
+            describe_user_data(format!("#cloud-config\nkubeboot:\n  {name}:\n  - {SSH_KEY}\n").as_bytes()),
+            describe_user_data(format!("#cloud-config\nkubeboot.{name}: {SSH_KEY}\n").as_bytes()),
+            describe_sources(&RawSources { credentials, ..RawSources::default() }),
+            describe_sources(&RawSources { baked: Some(to_bytes(&toml)), ..RawSources::default() }),
+            describe_sources(&RawSources { manual: Some(to_bytes(&typed)), ..RawSources::default() }),
+        ]
+    };
+    for (former, current) in describe_each_source("operator").iter().zip(describe_each_source("admin")) {
+        assert!(former.starts_with(&format!("admin = [\"{SSH_KEY}\"]\nadmin from ")), "{former}");
+        assert_eq!(*former, current);
+    }
+}
+
+#[test]
+fn operator_beside_admin_is_a_repeated_key() {
+    let joined = describe_command_line(&format!("kubeboot.operator=\"{SSH_KEY}\" kubeboot.admin=\"{SSH_KEY}2\""));
+    assert!(joined.starts_with(&format!("admin = [\"{SSH_KEY}\",\"{SSH_KEY}2\"]")), "{joined}");
+    let document = format!("#kubeboot\nadmin = \"{SSH_KEY}\"\noperator = \"{SSH_KEY}2\"\n");
+    let twice = describe_user_data(document.as_bytes());
+    assert!(twice.starts_with("problem: ") && twice.contains("a second value; the first is at"), "{twice}");
+}
+
+#[test]
 fn every_example_of_the_settings_table_is_valid() {
     for key in crate::settings::keys::KEYS.iter().filter(|key| !key.example.starts_with('(')) {
         let role = if key.name == "restore" { "kubeboot.role=init " } else { "" };
