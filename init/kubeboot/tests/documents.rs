@@ -72,6 +72,7 @@ fn documented_boot_errors_exist_in_the_sources() {
         "kubeboot/src/cli/init.rs",
         "protocol/src/discovery/console_text.rs",
         "model/src/disk/var_error.rs",
+        "model/src/older_var.rs",
         "protocol/src/enrolment/handshake_error.rs",
         "model/src/console_text/mod.rs",
     ]

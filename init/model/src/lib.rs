@@ -16,6 +16,7 @@ pub mod health;
 pub mod hex;
 pub mod kubernetes;
 pub mod node_removal;
+pub mod older_var;
 pub mod paths;
 pub mod plan;
 pub mod ports;

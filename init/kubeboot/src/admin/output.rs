@@ -107,6 +107,11 @@ impl AnswerWriter {
         Ok(AnswerWriter { writer: Box::new(file), temp_and_final_path: Some((temporary, path.to_owned())) })
     }
 
+    /// Returns the destination, for an answer that this program produces itself.
+    pub fn writer(&mut self) -> &mut dyn Write {
+        &mut self.writer
+    }
+
     /// Finishes the complete answer: renames a temporary file to its final name.
     ///
     /// # Errors

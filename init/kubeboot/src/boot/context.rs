@@ -6,7 +6,6 @@ use model::console_text::{self, ErrorReport};
 use model::exit::Exit;
 use model::facts::{self, Facts, NodeAddress};
 use model::kubernetes::RenderContext;
-use model::paths;
 use model::plan::joined_node_spec::RenewalScope;
 use model::plan::record::NodeIdentity;
 use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, PlanStep, StateError};
@@ -17,6 +16,7 @@ use model::settings::{Role, Settings, ValidatedSettings, validate_inputs};
 use model::sources::parse_sources;
 use model::timeline::StepOutcome;
 use model::token::{JoinToken, NodeRole, Seed, Token};
+use model::{older_var, paths};
 use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
 use protocol::enrolment::join_attempt;
 use protocol::enrolment::join_handshake::check_token_role;
@@ -87,6 +87,9 @@ pub fn load_effective_config(
     reporter: &mut BootReporter,
     address_wait: AddressWait,
 ) -> Result<EffectiveConfig, CommandError> {
+    if let Some(evidence) = find_older_record(root) {
+        return Err(CommandError { exit: Exit::Damaged, report: older_var::build_report(&evidence) });
+    }
     let pinned_text = files::read_optional(&root.path(paths::PINNED_SETTINGS))
         .map_err(|error| build_damaged_settings_error(&error.to_string()))?;
     let mut raw_sources = reporter.time_step("read the settings", || sources::gather_sources(root));
@@ -127,6 +130,11 @@ pub fn load_effective_config(
     }
     admin_cache::drop_removed_admins(root, &mut settings);
     Ok(EffectiveConfig { pinned, settings, token: None, is_node: true })
+}
+
+/// Describes the first record on `/var` that an older kubeboot wrote.
+pub(super) fn find_older_record(root: &SystemRoot) -> Option<String> {
+    older_var::find_older_record(|path| files::read_optional(&root.path(path)).ok().flatten())
 }
 
 /// Returns the error for pinned settings that can't be read.
@@ -521,6 +529,18 @@ mod tests {
         files::write_volatile(&root.path(paths::PINNED_SETTINGS), b"{", 0o600).unwrap();
         let error = load().unwrap_err();
         assert_eq!((error.exit, error.to_json("plan")["exit"].as_u64()), (Exit::Damaged, Some(4)));
+    }
+
+    #[test]
+    fn older_records_stop_a_boot_without_advice_to_reset() {
+        let (_folder, root) = crate::sys::sample::create_older_machine();
+        for path in [paths::PINNED_SETTINGS, paths::CLUSTER_RECORD] {
+            let result = load_effective_config(&root, &mut BootReporter::silent("boot"), AddressWait::None);
+            let CommandError { exit, report } = result.map(drop).unwrap_err();
+            assert!(!exit.is_retried() && report.reasons[0].starts_with(path), "{report:?}");
+            assert_eq!(report, older_var::build_report(&report.reasons[0]));
+            files::remove_file(&root.path(path)).unwrap();
+        }
     }
 
     /// Otherwise a USB stick with an invalid file would keep a lost key valid.

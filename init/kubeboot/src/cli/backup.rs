@@ -1,9 +1,11 @@
 //! `kubeboot backup`: saves what a new machine needs to bring the cluster back.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use model::exit::Exit;
+use model::token::compute_fingerprint;
 use protocol::admin::AdminRequest;
+use protocol::admin::known_clusters::format_fingerprint;
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::objects::AdminListEntry;
 use serde_json::json;
@@ -14,6 +16,7 @@ use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};
 use crate::etcd::backup::RECIPIENT_KEY_TYPE;
+use crate::etcd::offline_backup::write_offline_backup;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
@@ -27,13 +30,51 @@ pub struct Args {
     /// The file to write, with mode 0600; `-` is standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: PathBuf,
+    /// Read the mounted /var of a control plane that is switched off, also one of an older kubeboot. This backup is
+    /// not encrypted
+    #[arg(long, value_name = "FOLDER")]
+    from_var: Option<PathBuf>,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    output::finish_command("backup", args.output, save_backup(args, target))
+    let result = match &args.from_var {
+        Some(var) => save_offline_backup(args, var, target),
+        None => save_backup(args, target),
+    };
+    output::finish_command("backup", args.output, result)
+}
+
+fn save_offline_backup(args: &Args, var: &Path, target: &Target) -> Result<Exit, CommandError> {
+    let summary = "No backup was created";
+    if let Some(flag) = target.first_flag() {
+        let reason = format!("{flag} can't be used with --from-var, which reads a folder of this machine");
+        return Err(build_error(Exit::BadInput, summary, reason, "leave one of them out."));
+    }
+    let write_error = |error: std::io::Error| {
+        let reason = format!("{} can't be written: {error}", args.out.display());
+        build_error(Exit::Failure, summary, reason, "give another file.")
+    };
+    let is_stdout = args.out.as_os_str() == "-";
+    let file = if is_stdout { Ok(AnswerWriter::stdout()) } else { AnswerWriter::create_file(&args.out) };
+    let mut file = file.map_err(write_error)?;
+    let cluster = write_offline_backup(var, file.writer()).map_err(|error| {
+        let fix = "as root, give the folder on which a control plane's partition kubeboot-var is mounted.";
+        build_error(Exit::Failure, summary, error, fix)
+    })?;
+    file.commit().map_err(write_error)?;
+    if is_stdout {
+        return Ok(Exit::Success);
+    }
+    let (name, id) = (args.out.to_string_lossy(), &cluster.id);
+    let fingerprint = format_fingerprint(&compute_fingerprint(&cluster.identity_public_key()));
+    let text = format!(
+        "{name} is NOT encrypted, and has every key of the cluster {id}\nThe cluster's fingerprint is {fingerprint}\n"
+    );
+    print_result(args.output, &json!({"file": name, "cluster": id, "fingerprint": fingerprint}), &text)?;
+    Ok(Exit::Success)
 }
 
 fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {

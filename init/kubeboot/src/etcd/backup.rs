@@ -22,7 +22,7 @@ use crate::sys::root::SystemRoot;
 
 /// The only type of admin key that age can encrypt for.
 pub const RECIPIENT_KEY_TYPE: &str = "ssh-ed25519";
-const MAX_SMALL_FILE_LENGTH: u64 = 64 << 10;
+pub(super) const MAX_SMALL_FILE_LENGTH: u64 = 64 << 10;
 const MAX_ENTRIES: usize = 256;
 /// etcd does not recommend a larger database.
 pub const MAX_BACKUP_LENGTH: u64 = 8 << 30;
@@ -56,15 +56,24 @@ fn write_archive(
     let mut archive = tar::Builder::new(output);
     archive.sparse(false);
     let settings = shared::render_toml(&this_node.settings);
-    let mut header = tar::Header::new_gnu();
-    header.set_size(settings.len() as u64);
-    header.set_mode(0o600);
-    archive.append_data(&mut header, BACKUP_SETTINGS, settings.as_bytes())?;
+    append_entry(&mut archive, BACKUP_SETTINGS, settings.len() as u64, settings.as_bytes())?;
     for (path, _) in list_backup_files() {
         archive.append_path_with_name(root.path(path), &path[1..]).context(path)?;
     }
     archive.append_path_with_name(snapshot, BACKUP_SNAPSHOT)?;
     Ok(archive.finish()?)
+}
+
+pub(super) fn append_entry(
+    archive: &mut tar::Builder<impl Write>,
+    name: &str,
+    length: u64,
+    contents: impl Read,
+) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(length);
+    header.set_mode(0o600);
+    archive.append_data(&mut header, name, contents)
 }
 
 /// Writes the keys of a decrypted backup, and restores its snapshot for this node. Returns the cluster's settings.

@@ -5,6 +5,7 @@
 pub mod backup;
 mod data_directory;
 mod joining;
+pub mod offline_backup;
 pub mod snapshots;
 
 use std::net::{IpAddr, SocketAddr};

@@ -87,7 +87,7 @@ impl WorkFolder {
             format!("--cert={}", credential[1]),
             "--dial-timeout=30s".to_owned(),
         ];
-        run_snapshot_command("etcdctl", "save", &file, &flags).map(|()| file)
+        run_snapshot_command(root, "etcdctl", "save", &file, &flags).map(|()| file)
     }
 
     /// Builds the data of a cluster whose only member is this node, for [`install_restored_data`].
@@ -109,7 +109,7 @@ impl WorkFolder {
             "--bump-revision=1000000000".to_owned(),
             "--mark-compacted".to_owned(),
         ];
-        run_snapshot_command("etcdutl", "restore", file, &flags)?;
+        run_snapshot_command(root, "etcdutl", "restore", file, &flags)?;
         self.keep_restored_data(root, &data)
     }
 
@@ -161,10 +161,17 @@ pub fn install_restored_data(root: &SystemRoot) -> io::Result<bool> {
     rename_durably(&restored, &member).map(|()| true)
 }
 
-fn run_snapshot_command(tool: &str, verb: &str, file: &Path, flags: &[String]) -> Result<(), HostError> {
+fn run_snapshot_command(
+    root: &SystemRoot,
+    tool: &str,
+    verb: &str,
+    file: &Path,
+    flags: &[String],
+) -> Result<(), HostError> {
     let file = file.to_string_lossy();
     let arguments: Vec<&str> = ["snapshot", verb, &file].into_iter().chain(flags.iter().map(String::as_str)).collect();
-    let output = process::capture_output(&format!("{}/bin/{tool}", paths::RELEASE_MOUNT), &arguments, TOOL_TIMEOUT)?;
+    let program = root.path(paths::RELEASE_MOUNT).join("bin").join(tool);
+    let output = process::capture_output(&program.to_string_lossy(), &arguments, TOOL_TIMEOUT)?;
     match output.status.success() {
         true => Ok(()),
         // The lines before the last one are a log.

@@ -159,13 +159,20 @@ pub fn check_file_system(device: &Path, command_line: &str) -> Result<FsckOutcom
 /// # Errors
 /// The device can't be read or has no ext4 file system.
 pub fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError> {
-    let mut superblock = [0; ext4::SUPERBLOCK_BYTES];
-    let read = File::open(device).and_then(|file| file.read_exact_at(&mut superblock, ext4::SUPERBLOCK_OFFSET));
-    read.context(format!("can't read {}", device.display()))?;
-    let length = ext4::parse_length(&superblock);
+    let length = ext4::parse_length(&read_superblock(device)?);
     length
         .map(|length| length < partition_length)
         .ok_or_else(|| HostError::unexpected(format!("{} has no ext4 file system", device.display())))
+}
+
+/// Reads the bytes at the position of an ext4 superblock.
+///
+/// # Errors
+/// The device can't be read.
+pub fn read_superblock(device: &Path) -> Result<[u8; ext4::SUPERBLOCK_BYTES], HostError> {
+    let mut superblock = [0; ext4::SUPERBLOCK_BYTES];
+    let read = File::open(device).and_then(|file| file.read_exact_at(&mut superblock, ext4::SUPERBLOCK_OFFSET));
+    read.map(|()| superblock).context(format!("can't read {}", device.display()))
 }
 
 /// Grows the file system mounted at `mounted` to the end of its partition.

@@ -68,3 +68,15 @@ pub(crate) fn format_damage_outcomes(outcomes: &BTreeMap<&str, BTreeMap<&str, St
 pub(crate) fn format_steps(steps: &[PlanStep]) -> String {
     steps.iter().map(|step| format!("{step} ({})", step.reason())).collect::<Vec<_>>().join("\n")
 }
+
+/// What commit acb3e9c wrote on a founder: `var/`, and its objects in the cluster.
+pub(crate) const OLDER_SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/acb3e9c");
+
+/// Creates a machine with the older `/var`, without etcd's data.
+pub(crate) fn create_older_machine() -> (tempfile::TempDir, SystemRoot) {
+    let folder = tempfile::tempdir().unwrap();
+    let arguments = ["-r", &format!("{OLDER_SAMPLES}/var"), folder.path().to_str().unwrap()];
+    crate::sys::process::run_program("cp", &arguments, std::time::Duration::from_secs(60)).unwrap();
+    let root = SystemRoot::at(folder.path());
+    (folder, root)
+}

@@ -196,7 +196,8 @@ impl TokenObject {
             uses => Some(uses.parse().map_err(|_| data.field_error("uses"))?),
         };
         let origin = match data.text("origin")? {
-            "bootstrap" => TokenOrigin::Bootstrap,
+            // The second name is in clusters that were carried over from an older kubeboot.
+            "bootstrap" | "founding" => TokenOrigin::Bootstrap,
             "created" => TokenOrigin::Created { by: data.text("by")?.to_owned() },
             _ => return Err(data.field_error("origin")),
         };

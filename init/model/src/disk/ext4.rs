@@ -1,4 +1,4 @@
-//! Reads the length of an ext4 file system from its superblock (the kernel's Documentation/filesystems/ext4/super.rst).
+//! Reads the superblock of an ext4 file system (the kernel's Documentation/filesystems/ext4/super.rst).
 
 /// The position of the superblock, in bytes.
 pub const SUPERBLOCK_OFFSET: u64 = 1024;
@@ -8,6 +8,8 @@ pub const SUPERBLOCK_BYTES: usize = 1024;
 const MAGIC: u16 = 0xef53;
 /// The flag in `s_feature_incompat` for 64-bit block numbers.
 const INCOMPAT_64BIT: u32 = 0x80;
+/// The flags in `s_feature_ro_compat` for quotas and for project ids.
+const RO_COMPAT_QUOTA_AND_PROJECT: u16 = 0x100 | 0x2000;
 /// The largest `s_log_block_size`: 1024 shifted left by 6 is a block of 64 KiB.
 const MAX_LOG_BLOCK_SIZE: u32 = 6;
 
@@ -25,6 +27,12 @@ pub fn parse_length(superblock: &[u8; SUPERBLOCK_BYTES]) -> Option<u64> {
     // Without 64-bit block numbers, the field for the upper half has another meaning.
     let blocks_high = if incompatible_features & INCOMPAT_64BIT == 0 { 0 } else { blocks_high };
     ((u64::from(blocks_high) << 32) | u64::from(blocks_low)).checked_mul(1024 << log_block_size)
+}
+
+/// Returns whether a valid file system has neither quotas nor project ids, as an older kubeboot created it.
+pub fn lacks_project_quotas(superblock: &[u8; SUPERBLOCK_BYTES]) -> bool {
+    let features = u16::from_le_bytes([superblock[0x64], superblock[0x65]]);
+    parse_length(superblock).is_some() && features & RO_COMPAT_QUOTA_AND_PROJECT == 0
 }
 
 #[cfg(test)]

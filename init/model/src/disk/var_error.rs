@@ -2,6 +2,7 @@
 
 use crate::console_text::ErrorReport;
 use crate::disk::{LUKS_HEADER_BYTES, MIB, MIN_VAR_BYTES, PARTITIONING_OVERHEAD_BYTES, VAR_LABEL};
+use crate::older_var;
 
 /// Why `/var` can't be used. Sizes are in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +38,8 @@ pub enum VarError {
         /// systemd-repart's error; `None` if it did not run.
         repart_error: Option<String>,
     },
+    /// An older kubeboot wrote it, as this evidence shows.
+    Older(String),
     /// The file system has errors that e2fsck repairs only on request.
     Damaged {
         /// The partition.
@@ -63,6 +66,7 @@ impl VarError {
                 self.not_found_report()
             }
             VarError::DiskTooSmall { .. } | VarError::NotCreated { .. } => self.not_created_report(),
+            VarError::Older(evidence) => older_var::build_report(evidence),
             VarError::Damaged { .. } | VarError::Unmountable { .. } => self.damaged_report(),
         }
     }
@@ -121,7 +125,7 @@ impl VarError {
     /// Describes the cause on one line.
     fn reason(&self) -> String {
         match self {
-            VarError::UnreadableDisk(reason) => reason.clone(),
+            VarError::UnreadableDisk(reason) | VarError::Older(reason) => reason.clone(),
             VarError::SeveralDisks(disks) => {
                 format!("the root and its hash tree are on {}: disks that carry the same image", disks.join(" and "))
             }

@@ -174,7 +174,7 @@ fn is_enrolled(store: &EnrolmentStore, name: &str) -> bool {
 }
 
 /// Builds a token, and its record. `number` determines the token's secret.
-fn build_token(
+pub(crate) fn build_token(
     identity_key: &[u8; 32],
     role: NodeRole,
     number: u8,

@@ -1,0 +1,97 @@
+//! Creates a backup from the `/var` of a control plane that is switched off, also from that of an older kubeboot. It
+//! runs on an admin's computer, so it needs neither etcd nor age, and only reads the folder.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::path::Path;
+
+use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
+use model::plan::record::ClusterRecord;
+use model::settings::{Role, shared};
+use model::token::Seed;
+use model::{older_var, paths};
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use crate::etcd::backup::{MAX_BACKUP_LENGTH, MAX_SMALL_FILE_LENGTH, append_entry};
+use crate::sys::error::{Context, HostError};
+use crate::sys::random;
+
+/// A database consists of whole pages. etcdutl finds a snapshot's digest by the bytes beyond a multiple of this.
+const DATABASE_UNIT: u64 = 512;
+
+/// Writes the backup as a tar archive that is not encrypted. Returns the cluster's record in it.
+pub fn write_offline_backup(var: &Path, output: impl Write) -> Result<ClusterRecord, HostError> {
+    let var = var.canonicalize().context(var.display())?;
+    let settings = older_var::read_cluster_settings(&read_small_file(&var, paths::PINNED_SETTINGS)?);
+    let settings = settings.map_err(HostError::unexpected).context(paths::PINNED_SETTINGS)?;
+    if settings.role == Some(Role::Worker) {
+        return Err(HostError::unexpected("expected the /var of a control plane, found that of a worker"));
+    }
+    let new_seed = Seed::new(random::generate_bytes());
+    let cluster = older_var::read_cluster_record(&read_small_file(&var, paths::CLUSTER_RECORD)?, &new_seed);
+    let cluster = cluster.map_err(HostError::unexpected).context(paths::CLUSTER_RECORD)?;
+    let mut entries = vec![(BACKUP_SETTINGS, Zeroizing::new(shared::render_toml(&settings).into_bytes()))];
+    for (path, _) in list_backup_files() {
+        let contents = match path {
+            paths::CLUSTER_RECORD => Zeroizing::new(cluster.to_json().into_bytes()),
+            _ => read_small_file(&var, path)?,
+        };
+        entries.push((&path[1..], contents));
+    }
+    let (length, snapshot) = read_as_snapshot(open_file(&var, paths::ETCD_DATABASE)?).context(paths::ETCD_DATABASE)?;
+    let mut archive = tar::Builder::new(output);
+    for (name, contents) in &entries {
+        append_entry(&mut archive, name, contents.len() as u64, contents.as_slice())?;
+    }
+    append_entry(&mut archive, BACKUP_SNAPSHOT, length, snapshot)?;
+    Ok(archive.finish().map(|()| cluster)?)
+}
+
+/// Returns the length and the bytes of a snapshot: etcd's database, and then its SHA-256 digest. Changes that are only
+/// in the write-ahead log are left out. etcd commits its database every 100 ms, and when it stops.
+fn read_as_snapshot(mut database: File) -> Result<(u64, impl Read), HostError> {
+    // etcd holds an exclusive lock, and a copy of a database that changes may be torn.
+    if matches!(database.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)) {
+        return Err(HostError::unexpected("etcd still runs on it"));
+    }
+    let length = database.metadata()?.len();
+    if !(1..MAX_BACKUP_LENGTH).contains(&length) || !length.is_multiple_of(DATABASE_UNIT) {
+        return Err(HostError::unexpected(format!("expected whole pages and less than 8 GiB, found {length} bytes")));
+    }
+    let mut hasher = Sha256::new();
+    io::copy(&mut (&database).take(length), &mut hasher)?;
+    database.rewind()?;
+    let digest = hasher.finalize();
+    Ok((length + digest.len() as u64, database.take(length).chain(io::Cursor::new(digest))))
+}
+
+/// Opens the file that the machine had at `path`.
+fn open_file(var: &Path, path: &str) -> Result<File, HostError> {
+    let stored = path.replacen(paths::KUBERNETES, paths::KUBERNETES_STATE, 1);
+    let file = var.join(stored.trim_start_matches("/var/"));
+    let resolved = file.canonicalize().context(file.display())?;
+    // A symbolic link on the disk must not bring a file of this computer into the backup.
+    if !resolved.starts_with(var) || !resolved.is_file() {
+        return Err(HostError::unexpected("expected a regular file in the folder").context(file.display()));
+    }
+    File::open(resolved).context(file.display())
+}
+
+fn read_small_file(var: &Path, path: &str) -> Result<Zeroizing<Vec<u8>>, HostError> {
+    // Pinned settings contain the files of user-data. A restore reads only the start of a longer key file.
+    let limit = if path == paths::PINNED_SETTINGS { 64 << 20 } else { MAX_SMALL_FILE_LENGTH };
+    let file = open_file(var, path)?;
+    let length = file.metadata()?.len();
+    if !(1..=limit).contains(&length) {
+        return Err(HostError::unexpected(format!("expected 1 to {limit} bytes, found {length}")).context(path));
+    }
+    let mut bytes = Zeroizing::new(Vec::with_capacity(length as usize));
+    file.take(length).read_to_end(&mut bytes).context(path)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod real;
+#[cfg(test)]
+mod tests;
