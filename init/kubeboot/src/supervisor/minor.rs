@@ -90,8 +90,8 @@ impl Supervisor {
             Ok(())
         })?;
         match problem {
-            None => self.report_step(step.to_owned(), StepOutcome::Done, Duration::ZERO),
-            Some(problem) => self.report_step(format!("{step}: {problem}"), StepOutcome::Failed, Duration::ZERO),
+            None => self.system.report_step(step.to_owned(), StepOutcome::Done, Duration::ZERO),
+            Some(problem) => self.system.report_step(format!("{step}: {problem}"), StepOutcome::Failed, Duration::ZERO),
         }
         Ok(())
     }

@@ -8,30 +8,29 @@ mod os_image;
 pub mod probe;
 pub mod render;
 mod swap;
+mod system;
 mod trial;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use model::console_text::{self, LastMessage};
+use model::console_text::LastMessage;
 use model::exit::Exit;
 use model::paths;
 use model::release::manifest::Digest;
 use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, Slots};
-use model::timeline::{EventKind, StepOutcome};
+use model::timeline::StepOutcome;
 use model::upgrade::os_image::choose_os_image_task;
 use model::upgrade::status::{UpgradeProgress, suggest_fix};
 use model::upgrade::{SupervisorTask, choose_task};
 use tracing::{error, info, warn};
 
 use crate::cluster::maintenance;
-use crate::machine::console::Console;
-use crate::machine::event_log::EventWriter;
 use crate::node;
 use crate::release::release_store::{ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
-use crate::sys::clock;
+use crate::supervisor::system::{RealSystem, System};
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::upgrade::supervisor_channel::{self, WakeSocket};
@@ -48,13 +47,15 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 pub struct Args {}
 
 pub fn run(_: &Args) -> Exit {
-    let Err(error) = Supervisor::new(SystemRoot::host()).and_then(Supervisor::run);
+    let root = SystemRoot::host();
+    let Err(error) = Supervisor::new(root.clone(), Box::new(RealSystem { root })).and_then(Supervisor::run);
     error!("{error}");
     Exit::Failure
 }
 
 struct Supervisor {
     root: SystemRoot,
+    system: Box<dyn System>,
     store: ReleaseStore,
     progress: UpgradeProgress,
     last_scrub: Duration,
@@ -69,13 +70,14 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn new(root: SystemRoot) -> Result<Self, HostError> {
+    fn new(root: SystemRoot, system: Box<dyn System>) -> Result<Self, HostError> {
         let (store, progress) = (ReleaseStore::open(&root)?, supervisor_channel::read_progress(&root));
         Ok(Supervisor {
             root,
             store,
             progress,
-            last_scrub: clock::monotonic(),
+            last_scrub: system.now(),
+            system,
             has_seen_verity_error: false,
             canary: None,
             cut_off_release: None,
@@ -141,7 +143,7 @@ impl Supervisor {
 
     fn mount_slot(&self, slots: &Slots, slot: Slot) -> Result<(StoredRelease, PathBuf), HostError> {
         let release = self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?;
-        let mount_point = release_mount::mount_release(&self.root, &release).map_err(HostError::unexpected)?;
+        let mount_point = self.system.mount_release(&release).map_err(HostError::unexpected)?;
         Ok((release, mount_point))
     }
 
@@ -149,9 +151,9 @@ impl Supervisor {
     fn scrub_active_release(&mut self) -> Result<(), HostError> {
         let active = node::read_active_release(&self.root)?;
         let ReleaseLocation::Slot(slot) = active.location else { return Ok(()) };
-        let has_error = release_mount::has_verity_error(&self.root);
-        if (has_error && !self.has_seen_verity_error) || clock::monotonic() >= self.last_scrub + SCRUB_INTERVAL {
-            self.last_scrub = clock::monotonic();
+        let has_error = self.system.has_verity_error();
+        if (has_error && !self.has_seen_verity_error) || self.system.now() >= self.last_scrub + SCRUB_INTERVAL {
+            self.last_scrub = self.system.now();
             self.store.verify_copy((slot, active.digest));
         }
         self.has_seen_verity_error = has_error;
@@ -198,12 +200,6 @@ impl Supervisor {
         let fix = suggest_fix(entry.state).map(|fix| format!(". Fix: {fix}")).unwrap_or_default();
         let is_progress = matches!(entry.state, SlotState::NextBoot | SlotState::Trial | SlotState::Committed);
         let outcome = if is_progress { StepOutcome::Done } else { StepOutcome::Failed };
-        self.report_step(format!("{entry}{fix}"), outcome, Duration::ZERO);
-    }
-
-    fn report_step(&self, step: String, outcome: StepOutcome, took: Duration) {
-        let step = console_text::replace_control_characters(&step);
-        Console::open(&self.root).print(|colors| console_text::format_step(outcome, &step, took, colors));
-        EventWriter::open(&self.root).emit(EventKind::Step { step, outcome, seconds: took.as_secs_f64() });
+        self.system.report_step(format!("{entry}{fix}"), outcome, Duration::ZERO);
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::slots::{Slot, SlotContent, SlotEvent, Slots};
-use model::upgrade::os_image::{BOOT_TRIES, OsImageTask};
+use model::upgrade::os_image::{BOOT_TRIES, BootEntry, OsImageTask};
 
 use crate::node;
 use crate::supervisor::Supervisor;
@@ -42,18 +42,22 @@ impl Supervisor {
         self.reboot_machine()
     }
 
-    /// An image is at fault only if the boot loader has used up its tries on the kernel that was signed.
     fn explain_fallback(&self, slots: &Slots, content: &SlotContent) -> Result<(SlotEvent, String), HostError> {
         let esp = Esp::open(&self.root)?;
         let entry = esp
             .find_entry(content.version)
             .and_then(|entry| esp.verify_entry(&entry, &self.mount_slot(slots, Slot::Os)?.1).map(|()| entry));
-        Ok(match entry {
-            Ok(entry) if entry.tries_done >= BOOT_TRIES => {
-                (SlotEvent::Fail, format!("the image did not start in {BOOT_TRIES} tries: it crashes or hangs"))
-            }
-            Ok(_) => (SlotEvent::Interrupt, "the boot loader has not started the image".to_owned()),
-            Err(error) => (SlotEvent::Interrupt, error.to_string()),
-        })
+        Ok(judge_fallback(entry))
+    }
+}
+
+/// An image is at fault only if the boot loader has used up its tries on the kernel that was signed.
+pub(super) fn judge_fallback(verified_entry: Result<BootEntry, HostError>) -> (SlotEvent, String) {
+    match verified_entry {
+        Ok(entry) if entry.tries_done >= BOOT_TRIES => {
+            (SlotEvent::Fail, format!("the image did not start in {BOOT_TRIES} tries: it crashes or hangs"))
+        }
+        Ok(_) => (SlotEvent::Interrupt, "the boot loader has not started the image".to_owned()),
+        Err(error) => (SlotEvent::Interrupt, error.to_string()),
     }
 }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use model::health;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::paths;
 use model::slots::{self, ReleaseLocation, Slots, StagedFileState};
@@ -16,15 +15,14 @@ use model::upgrade::swap::{API_CLIENT_UNITS, SwapStep, plan_swap};
 use model::upgrade::trial::{Crash, MAX_CRASHES};
 use tracing::warn;
 
-use crate::cluster::health_checks::{FLANNEL_SUBNET_FILE, HealthObserver};
-use crate::cluster::{maintenance, probe};
+use crate::cluster::health_checks::FLANNEL_SUBNET_FILE;
+use crate::cluster::probe;
 use crate::node::{self, ThisNode};
-use crate::release::release_mount;
 use crate::release::release_store::StoredRelease;
 use crate::supervisor::Supervisor;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files, process, systemd, wait};
+use crate::sys::{files, process, systemd, wait};
 use crate::upgrade::observer::{TrialObserver, read_last_message};
 use crate::upgrade::processes::{list_release_processes, stop_processes};
 
@@ -45,7 +43,7 @@ impl Supervisor {
                 continue;
             }
             let checked = self.store.check_release(slots, location);
-            match checked.and_then(|release| Ok((release_mount::mount_release(&self.root, &release)?, release))) {
+            match checked.and_then(|release| Ok((self.system.mount_release(&release)?, release))) {
                 // A node that this boot has not configured has no services to swap.
                 Ok(_) if by_reboot || !files::exists(&self.root.path(paths::EFFECTIVE_SETTINGS)) => {
                     return self.reboot_machine();
@@ -74,14 +72,14 @@ impl Supervisor {
         let mut backoff = wait::Backoff::new(Duration::from_secs(1), STEP_TIMEOUT / 2);
         while let Err(Crash { program, message, .. }) = self.run_swap_steps(&mut steps) {
             warn!("{program} failed: {message}");
-            match observer.find_disturbance() {
+            match self.system.find_disturbance(&observer) {
                 Some(disk @ (Disturbance::DiskFull(_) | Disturbance::DiskSlow)) => {
                     self.announce(format!("the return waits: {disk}"))
                 }
                 _ if failures == MAX_CRASHES => return self.reboot_machine(),
                 _ => failures += 1,
             }
-            backoff.pause();
+            self.system.sleep(backoff.next_pause());
         }
         Ok(())
     }
@@ -90,25 +88,14 @@ impl Supervisor {
     fn await_recovery(&mut self, slots: &Slots) -> Result<(), HostError> {
         self.announce("waiting for the health checks to pass");
         let observer = TrialObserver::new(&self.root)?;
-        let mut health = HealthObserver::new(&self.root, &observer.this_node)?;
         let timeout =
             slots.slots.values().map(|content| content.options.timeout).fold(UpgradeOptions::DEFAULT.timeout, u32::max);
-        let timeout = Duration::from_secs(timeout.into());
-        let recovered = wait::wait_until("the node to be healthy", timeout, Duration::from_secs(1), || {
-            if observer.find_disturbance().is_some() {
-                return Ok(());
-            }
-            health.observe_for_trial();
-            let results = health::evaluate_checks(health.expected(), health.observed());
-            let failure = results.into_iter().find(|result| !result.pass && result.check != "system-pods");
-            failure.map_or(Ok(()), |failure| Err(failure.observed))
-        });
-        Ok(recovered?)
+        self.system.await_health(&observer, Duration::from_secs(timeout.into()))
     }
 
     pub(super) fn reboot_machine(&mut self) -> Result<(), HostError> {
         self.announce("rebooting");
-        maintenance::stop_machine(&self.root, "reboot")
+        self.system.reboot()
     }
 
     /// Begins a live swap: programs that start from now on come from this release.
@@ -125,7 +112,7 @@ impl Supervisor {
         self.progress.recovery_problem = None;
         self.has_seen_verity_error = false;
         self.announce(format!("swapping to {} from {}", active.version, active.location));
-        let mut mount = |release: &StoredRelease| release_mount::mount_release(&self.root, release);
+        let mut mount = |release: &StoredRelease| self.system.mount_release(release);
         let active = self.store.activate_release(slots, mount_point, active, &mut mount)?;
         self.is_minor_step = active.digest == before.digest
             && (active.emulated_version, active.kubelet_version) != (before.emulated_version, before.kubelet_version);
@@ -135,10 +122,10 @@ impl Supervisor {
     /// Runs and removes steps until one fails.
     pub(super) fn run_swap_steps(&mut self, steps: &mut Vec<SwapStep>) -> Result<(), Crash> {
         while let Some(&step) = steps.first() {
-            let start = clock::monotonic();
+            let start = self.system.now();
             self.announce(step);
-            run_step(&self.root, step, self.is_minor_step).map_err(|error| describe_failure(step, &error))?;
-            self.report_step(step.to_string(), StepOutcome::Done, clock::monotonic() - start);
+            self.system.run_swap_step(step, self.is_minor_step)?;
+            self.system.report_step(step.to_string(), StepOutcome::Done, self.system.now() - start);
             steps.remove(0);
         }
         self.progress.is_swapping = false;
@@ -146,7 +133,7 @@ impl Supervisor {
     }
 }
 
-fn run_step(root: &SystemRoot, step: SwapStep, is_minor_step: bool) -> Result<(), HostError> {
+pub(super) fn run_step(root: &SystemRoot, step: SwapStep, is_minor_step: bool) -> Result<(), HostError> {
     match step {
         SwapStep::Render => render_with_release(&["render"]),
         SwapStep::Restart(units) => Ok(systemd::restart_units(units, Some(STEP_TIMEOUT))?),
@@ -161,7 +148,7 @@ fn run_step(root: &SystemRoot, step: SwapStep, is_minor_step: bool) -> Result<()
 }
 
 /// Names the program that made a step fail. systemctl's own message only points to the journal.
-fn describe_failure(step: SwapStep, error: &HostError) -> Crash {
+pub(super) fn describe_failure(step: SwapStep, error: &HostError) -> Crash {
     let is_down = |unit: &&str| {
         let state = systemd::read_unit_properties(Some(unit), &["ActiveState"]).unwrap_or_default();
         state.values().any(|state| state == "activating" || state == "failed")

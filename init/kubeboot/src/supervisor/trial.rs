@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use model::etcd::snapshots::SnapshotKind;
 use model::health::{self};
 use model::slots::{ActiveRelease, ReleaseLocation, Slot, SlotContent, SlotEvent, SlotState, Slots, StagedFileState};
 use model::upgrade::checks::find_failures;
@@ -15,14 +14,12 @@ use tracing::warn;
 
 use crate::cluster::maintenance;
 use crate::cluster::node_removal::RemovalStepError;
-use crate::etcd::{self, snapshots};
 use crate::node::{self, ThisNode};
 use crate::release::{release_mount, release_store, slot_table, staging};
 use crate::supervisor::{Supervisor, swap};
+use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
-use crate::sys::{clock, systemd, wait};
-use crate::upgrade::cluster::store::is_lease_lost;
-use crate::upgrade::observer::{TrialObserver, read_last_message};
+use crate::upgrade::observer::TrialObserver;
 use crate::upgrade::os_image::{Esp, write_os_image};
 use crate::upgrade::requests::Rollback;
 
@@ -40,7 +37,7 @@ impl Supervisor {
         let mut observer = TrialObserver::new(&self.root)?;
         // Pods may arrive before the trial needs room for its own.
         observer.needed_room = 10;
-        if self.cut_off_release.take() == Some(content.digest) && observer.find_disturbance().is_none() {
+        if self.cut_off_release.take() == Some(content.digest) && self.system.find_disturbance(&observer).is_none() {
             let reason = "the cluster was out of reach only while this release ran, so the release may be the cause";
             return self.record_event(release, SlotEvent::Cancel, reason).map(drop);
         }
@@ -76,12 +73,11 @@ impl Supervisor {
     /// Returns false if the cluster has taken its lease back. An error names the machine that this one has to wait for.
     /// A control plane that may go on no longer leads etcd.
     pub(super) fn may_take_turn(&self, this_node: &ThisNode, content: &SlotContent) -> Result<bool, HostError> {
-        if is_lease_lost(&self.root, this_node, &content.options)? {
+        if self.system.is_lease_lost(this_node, &content.options)? {
             return Ok(false);
         }
         if this_node.is_control_plane() && !is_forced(content) {
-            etcd::check_other_control_planes(&self.root, this_node)?;
-            etcd::hand_over_leadership(&self.root, this_node);
+            self.system.hand_over_control_plane(this_node)?;
         }
         Ok(true)
     }
@@ -94,33 +90,34 @@ impl Supervisor {
         content: &SlotContent,
         earlier: Option<&BTreeSet<String>>,
     ) -> Result<BTreeMap<String, bool>, HostError> {
-        let check_surroundings = |observer: &TrialObserver| match observer.find_disturbance() {
+        let check_surroundings = |disturbance| match disturbance {
             None | Some(Disturbance::DiskSlow) => Ok(()),
             Some(Disturbance::ClusterAway(_)) if is_forced(content) => Ok(()),
             Some(disturbance) => Err(HostError::unexpected(disturbance)),
         };
-        check_surroundings(observer)?;
+        check_surroundings(self.system.find_disturbance(observer))?;
         self.announce("observing which health checks pass before the swap");
-        let (start, timeout) = (clock::monotonic(), Duration::from_secs(content.options.timeout.into()));
-        // On a machine that has just booted, checks fail without being broken.
-        let is_starting = || ["kubeboot", "kubeboot-health"].into_iter().any(systemd::is_unit_starting);
+        let (start, timeout) = (self.system.now(), Duration::from_secs(content.options.timeout.into()));
         let mut passes = BTreeMap::new();
         loop {
             let _ = maintenance::uncordon_if_marked(&self.root);
-            let results = observer.run_checks();
+            let results = self.system.run_checks(observer);
             results.iter().for_each(|result| *passes.entry(result.check.clone()).or_default() |= result.pass);
             let failures = earlier.map(|baseline| find_failures(baseline, &results));
             let is_healthy = failures.as_ref().map_or_else(|| health::all_pass(&results), Vec::is_empty);
             if is_healthy || !self.is_unchanged(content) {
                 return Ok(passes);
             }
-            check_surroundings(observer)?;
-            let waited = clock::monotonic() - start;
+            check_surroundings(self.system.find_disturbance(observer))?;
+            let waited = self.system.now() - start;
             // On a busy node the probe pod starts slowly, and a trial without it would miss a broken runtime.
             let awaits_probe = observer.probe_pod.is_some() && passes.get("new-pod") != Some(&true);
             match failures.as_deref() {
                 Some([first, ..]) => self.announce(format!("the trial waits for {}: {}", first.check, first.observed)),
-                _ if waited >= timeout || (waited >= BASELINE_TIMEOUT && !awaits_probe && !is_starting()) => {
+                // On a machine that has just booted, checks fail without being broken.
+                _ if waited >= timeout
+                    || (waited >= BASELINE_TIMEOUT && !awaits_probe && !self.system.is_booting()) =>
+                {
                     return Ok(passes);
                 }
                 _ => {}
@@ -128,7 +125,7 @@ impl Supervisor {
             if waited >= timeout {
                 return Err(HostError::unexpected("the node is less healthy than before the first trial"));
             }
-            wait::sleep(CHECK_INTERVAL);
+            self.system.sleep(CHECK_INTERVAL);
         }
     }
 
@@ -197,7 +194,7 @@ impl Supervisor {
     /// Returns a remark for the history.
     fn take_snapshot(&mut self, this_node: &ThisNode, content: &SlotContent) -> Result<String, HostError> {
         self.announce("taking a snapshot of etcd");
-        match snapshots::take_snapshot(&self.root, &this_node.node, SnapshotKind::Upgrade) {
+        match self.system.take_snapshot(this_node) {
             Ok(name) => Ok(format!("; etcd's snapshot is {name}")),
             Err(error) if content.options.waives_health() => {
                 Ok(format!("; forced without a snapshot of etcd: {error}"))
@@ -210,12 +207,12 @@ impl Supervisor {
         let Some(limit) = content.options.drain_timeout.map(|seconds| Duration::from_secs(seconds.into())) else {
             return Ok(());
         };
-        if !maintenance::has_other_nodes(&self.root, this_node)? {
+        if !self.system.has_other_nodes(this_node)? {
             return Ok(());
         }
         self.announce("moving the pods to other nodes");
         let mut keep_alive = || if self.is_unchanged(content) { Ok(()) } else { Err(AbortError::OutputClosed) };
-        maintenance::drain_this_node(&self.root, this_node, limit, &mut keep_alive).map_err(|error| match error {
+        self.system.drain_node(this_node, limit, &mut keep_alive).map_err(|error| match error {
             RemovalStepError::Failed(error) => error,
             RemovalStepError::Aborted(_) => HostError::unexpected("the upgrade was ended"),
         })
@@ -256,7 +253,7 @@ impl Supervisor {
     }
 
     fn has_lost_lease(&self, content: &SlotContent) -> bool {
-        ThisNode::load(&self.root).and_then(|node| is_lease_lost(&self.root, &node, &content.options)).unwrap_or(false)
+        ThisNode::load(&self.root).and_then(|node| self.system.is_lease_lost(&node, &content.options)).unwrap_or(false)
     }
 
     fn commit_release(&self, slots: &Slots, slot: Slot, reason: &str) -> Result<(), HostError> {
@@ -293,15 +290,14 @@ impl Supervisor {
         if slots.slots[&slot].unbooted_since.is_none_or(|boot| boot == active.boot_count) {
             return Ok(false);
         }
-        let unit = systemd::read_unit_properties(Some("kubeboot"), &["ActiveState", "NRestarts"])?;
-        let restarts: u32 = unit.get("NRestarts").and_then(|count| count.parse().ok()).unwrap_or_default();
+        let (state, restarts) = self.system.read_boot_state()?;
         let is_excused = || {
             TrialObserver::new(&self.root)
-                .map_or(true, |it| it.find_disturbance().is_some_and(|it| it.can_crash("kubeboot")))
+                .map_or(true, |it| self.system.find_disturbance(&it).is_some_and(|it| it.can_crash("kubeboot")))
         };
         // After the finish of a minor upgrade, leaving this release would leave nothing to run.
         let has_way_back = || Rollback::plan(&self.store, slots, slot).is_some();
-        match unit.get("ActiveState").map(String::as_str) {
+        match state.as_deref() {
             Some("active") => {
                 let confirm = |slots: &mut Slots| {
                     slots.slots.entry(slot).and_modify(|content| content.unbooted_since = None);
@@ -310,7 +306,7 @@ impl Supervisor {
                 slot_table::update_slots(&self.root, confirm).map(|_| false)
             }
             state if (state == Some("failed") || restarts >= MAX_CRASHES) && !is_excused() && has_way_back() => {
-                let reason = format!("its first boot fails: {}", read_last_message("kubeboot"));
+                let reason = format!("its first boot fails: {}", self.system.read_last_boot_message());
                 self.record_event((slot, active.digest), SlotEvent::Fail, &reason).map(|_| true)
             }
             _ => Ok(false),
@@ -337,7 +333,7 @@ impl Supervisor {
         content: &SlotContent,
         mut steps: Vec<SwapStep>,
     ) -> Result<Option<TrialOutcome>, HostError> {
-        let (start, is_trial) = (clock::monotonic(), content.state != SlotState::Suspect);
+        let (start, is_trial) = (self.system.now(), content.state != SlotState::Suspect);
         let mut trial = if is_trial { Trial::new(&content.options) } else { Trial::new_comparison(&content.options) };
         let mut observer = TrialObserver::new(&self.root)?;
         let baseline = content.baseline.as_ref().ok_or_else(|| HostError::unexpected("the trial has no baseline"))?;
@@ -348,12 +344,12 @@ impl Supervisor {
                 Err(crash) => Observation { crashes: vec![crash], ..Observation::default() },
             };
             // Pods stay away from a machine that may reboot again, unless CoreDNS may have found no other node.
-            if !is_trial || (seen.fails_only_remotely() && clock::monotonic() - start > BASELINE_TIMEOUT) {
+            if !is_trial || (seen.fails_only_remotely() && self.system.now() - start > BASELINE_TIMEOUT) {
                 let _ = maintenance::uncordon_if_marked(&self.root);
             }
             let problem = seen.describe_problem();
-            seen.disturbance = problem.as_ref().and_then(|_| observer.find_disturbance());
-            if let Some(outcome) = trial.judge(clock::monotonic() - start, &seen) {
+            seen.disturbance = problem.as_ref().and_then(|_| self.system.find_disturbance(&observer));
+            if let Some(outcome) = trial.judge(self.system.now() - start, &seen) {
                 let is_cut_off = matches!(
                     (&outcome, seen.disturbance),
                     (TrialOutcome::Unclear(_), Some(Disturbance::ClusterAway(_)))
@@ -365,13 +361,13 @@ impl Supervisor {
             let state =
                 seen.disturbance.map(|it| it.to_string()).or(problem).map(|it| format!("waiting, because {it}"));
             self.announce(format!("{subject}: {}", state.as_deref().unwrap_or("all health checks pass")));
-            wait::sleep(CHECK_INTERVAL);
+            self.system.sleep(CHECK_INTERVAL);
         }
         Ok(None)
     }
 
     fn observe_node(&mut self, observer: &mut TrialObserver, baseline: &BTreeSet<String>) -> Observation {
-        let results = observer.run_checks();
+        let results = self.system.run_checks(observer);
         let has_result = |check: &str, pass| results.iter().any(|result| result.check == check && result.pass == pass);
         // A new CoreDNS gets no queries before the control plane has seen that it is ready.
         let is_control_plane_starting = baseline.contains("static-pods") && !has_result("static-pods", true);
@@ -379,7 +375,7 @@ impl Supervisor {
             observer.expect_coredns_restart();
             swap::restart_old_coredns(&self.root);
         }
-        let mut crashes = observer.collect_crashes();
+        let mut crashes = self.system.collect_crashes(observer);
         let counts = |program: &str| match program {
             "kubeboot" => true,
             "coredns" => baseline.contains("dns"),

@@ -1,0 +1,162 @@
+//! What the supervisor needs besides files: the clock, systemd, mounts and the cluster. Tests replace it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use model::console_text;
+use model::etcd::snapshots::SnapshotKind;
+use model::health::{self, HealthCheckResult};
+use model::slots::UnusableReleaseError;
+use model::timeline::{EventKind, StepOutcome};
+use model::upgrade::UpgradeOptions;
+use model::upgrade::surroundings::Disturbance;
+use model::upgrade::swap::SwapStep;
+use model::upgrade::trial::Crash;
+use protocol::admin::AbortError;
+
+use crate::cluster::health_checks::HealthObserver;
+use crate::cluster::maintenance;
+use crate::cluster::node_removal::RemovalStepError;
+use crate::etcd::{self, snapshots};
+use crate::machine::console::Console;
+use crate::machine::event_log::EventWriter;
+use crate::node::ThisNode;
+use crate::release::release_mount;
+use crate::release::release_store::StoredRelease;
+use crate::supervisor::swap;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, systemd, wait};
+use crate::upgrade::cluster::store::is_lease_lost;
+use crate::upgrade::observer::{TrialObserver, read_last_message};
+
+pub(super) type KeepAlive<'a> = &'a mut dyn FnMut() -> Result<(), AbortError>;
+
+pub(super) trait System {
+    /// Returns the monotonic time.
+    fn now(&self) -> Duration;
+    fn sleep(&self, pause: Duration);
+    /// Shows a step on the console and the report channel.
+    fn report_step(&self, step: String, outcome: StepOutcome, took: Duration);
+
+    fn find_disturbance(&self, observer: &TrialObserver) -> Option<Disturbance>;
+    fn run_checks(&self, observer: &mut TrialObserver) -> Vec<HealthCheckResult>;
+    fn collect_crashes(&self, observer: &mut TrialObserver) -> Vec<Crash>;
+    /// Waits until the health checks of a boot pass, or the surroundings are disturbed.
+    fn await_health(&self, observer: &TrialObserver, timeout: Duration) -> Result<(), HostError>;
+    fn is_booting(&self) -> bool;
+    /// Returns the `ActiveState` of the unit `kubeboot`, and how often systemd has restarted it.
+    fn read_boot_state(&self) -> Result<(Option<String>, u32), HostError>;
+    fn read_last_boot_message(&self) -> String;
+
+    fn is_lease_lost(&self, this_node: &ThisNode, options: &UpgradeOptions) -> Result<bool, HostError>;
+    /// Checks that the other control planes can do without this one, and lets one of them lead etcd.
+    fn hand_over_control_plane(&self, this_node: &ThisNode) -> Result<(), HostError>;
+    /// Returns the name of the new snapshot of etcd.
+    fn take_snapshot(&self, this_node: &ThisNode) -> Result<String, HostError>;
+    fn has_other_nodes(&self, this_node: &ThisNode) -> Result<bool, HostError>;
+    fn drain_node(&self, this_node: &ThisNode, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError>;
+
+    fn mount_release(&self, release: &StoredRelease) -> Result<PathBuf, UnusableReleaseError>;
+    fn has_verity_error(&self) -> bool;
+    fn run_swap_step(&self, step: SwapStep, is_minor_step: bool) -> Result<(), Crash>;
+    fn reboot(&self) -> Result<(), HostError>;
+}
+
+pub(super) struct RealSystem {
+    pub(super) root: SystemRoot,
+}
+
+impl System for RealSystem {
+    fn now(&self) -> Duration {
+        clock::monotonic()
+    }
+
+    fn sleep(&self, pause: Duration) {
+        wait::sleep(pause);
+    }
+
+    fn report_step(&self, step: String, outcome: StepOutcome, took: Duration) {
+        let step = console_text::replace_control_characters(&step);
+        Console::open(&self.root).print(|colors| console_text::format_step(outcome, &step, took, colors));
+        EventWriter::open(&self.root).emit(EventKind::Step { step, outcome, seconds: took.as_secs_f64() });
+    }
+
+    fn find_disturbance(&self, observer: &TrialObserver) -> Option<Disturbance> {
+        observer.find_disturbance()
+    }
+
+    fn run_checks(&self, observer: &mut TrialObserver) -> Vec<HealthCheckResult> {
+        observer.run_checks()
+    }
+
+    fn collect_crashes(&self, observer: &mut TrialObserver) -> Vec<Crash> {
+        observer.collect_crashes()
+    }
+
+    fn await_health(&self, observer: &TrialObserver, timeout: Duration) -> Result<(), HostError> {
+        let mut health = HealthObserver::new(&self.root, &observer.this_node)?;
+        let recovered = wait::wait_until("the node to be healthy", timeout, Duration::from_secs(1), || {
+            if observer.find_disturbance().is_some() {
+                return Ok(());
+            }
+            health.observe_for_trial();
+            let results = health::evaluate_checks(health.expected(), health.observed());
+            let failure = results.into_iter().find(|result| !result.pass && result.check != "system-pods");
+            failure.map_or(Ok(()), |failure| Err(failure.observed))
+        });
+        Ok(recovered?)
+    }
+
+    fn is_booting(&self) -> bool {
+        ["kubeboot", "kubeboot-health"].into_iter().any(systemd::is_unit_starting)
+    }
+
+    fn read_boot_state(&self) -> Result<(Option<String>, u32), HostError> {
+        let mut unit = systemd::read_unit_properties(Some("kubeboot"), &["ActiveState", "NRestarts"])?;
+        let restarts = unit.get("NRestarts").and_then(|count| count.parse().ok()).unwrap_or_default();
+        Ok((unit.remove("ActiveState"), restarts))
+    }
+
+    fn read_last_boot_message(&self) -> String {
+        read_last_message("kubeboot")
+    }
+
+    fn is_lease_lost(&self, this_node: &ThisNode, options: &UpgradeOptions) -> Result<bool, HostError> {
+        is_lease_lost(&self.root, this_node, options)
+    }
+
+    fn hand_over_control_plane(&self, this_node: &ThisNode) -> Result<(), HostError> {
+        etcd::check_other_control_planes(&self.root, this_node)?;
+        etcd::hand_over_leadership(&self.root, this_node);
+        Ok(())
+    }
+
+    fn take_snapshot(&self, this_node: &ThisNode) -> Result<String, HostError> {
+        snapshots::take_snapshot(&self.root, &this_node.node, SnapshotKind::Upgrade)
+    }
+
+    fn has_other_nodes(&self, this_node: &ThisNode) -> Result<bool, HostError> {
+        maintenance::has_other_nodes(&self.root, this_node)
+    }
+
+    fn drain_node(&self, this_node: &ThisNode, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError> {
+        maintenance::drain_this_node(&self.root, this_node, limit, keep_alive)
+    }
+
+    fn mount_release(&self, release: &StoredRelease) -> Result<PathBuf, UnusableReleaseError> {
+        release_mount::mount_release(&self.root, release)
+    }
+
+    fn has_verity_error(&self) -> bool {
+        release_mount::has_verity_error(&self.root)
+    }
+
+    fn run_swap_step(&self, step: SwapStep, is_minor_step: bool) -> Result<(), Crash> {
+        swap::run_step(&self.root, step, is_minor_step).map_err(|error| swap::describe_failure(step, &error))
+    }
+
+    fn reboot(&self) -> Result<(), HostError> {
+        maintenance::stop_machine(&self.root, "reboot")
+    }
+}
