@@ -3,10 +3,13 @@
 use std::io;
 
 use model::paths;
-use model::release::{ReleaseManifest, sample};
+use model::plan::record::NodeIdentity;
+use model::release::{ReleaseManifest, VerifiedRelease, sample};
+use model::settings::{Role, Settings};
 use model::slots::{Slot, SlotEvent, Slots};
 use model::upgrade::UpgradeOptions;
 
+use crate::node::ThisNode;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::slot_table;
 use crate::release::staging::{self, IncomingRelease, RangeReader};
@@ -51,17 +54,36 @@ impl TestMachine {
         machine
     }
 
-    pub fn write_file(&self, path: &str, contents: &[u8]) {
-        std::fs::write(self.root.path(path), contents).unwrap();
+    /// Adds the records of a configured node in the founder's cluster, but none of its keys.
+    pub fn with_records(self, founder: &ThisNode, name: &str, role: Role) -> Self {
+        let node = NodeIdentity { name: name.to_owned(), ..founder.node.clone() };
+        let settings = Settings { role: Some(role), ..founder.settings.clone() };
+        self.write_file(paths::NODE_IDENTITY, node.to_json().as_bytes());
+        self.write_file(paths::CLUSTER_RECORD, founder.cluster.to_json().as_bytes());
+        self.write_file(paths::PINNED_SETTINGS, founder.pinned.to_json().as_bytes());
+        self.write_file(paths::EFFECTIVE_SETTINGS, &serde_json::to_vec(&settings).unwrap());
+        std::fs::create_dir_all(self.root.path(paths::MANIFESTS)).unwrap();
+        self
     }
 
-    pub fn stage(&self, slot: Slot, reader: &mut dyn RangeReader) -> Result<Slots, HostError> {
+    pub fn write_file(&self, path: &str, contents: &[u8]) {
+        let path = self.root.path(path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, contents).unwrap();
+    }
+
+    /// Copies a release to `/var`, and leaves the slot table as it is.
+    pub fn store_release(&self, reader: &mut dyn RangeReader) -> Result<VerifiedRelease, HostError> {
         let _lock = staging::lock_maintenance(&self.root)?;
         let mut incoming = IncomingRelease::open(reader, &sample::keys()).map_err(HostError::unexpected)?;
         incoming
             .copy_to_disk(&self.root, &LocalBlocks::default(), &mut |_, _| Ok(()))
             .map_err(HostError::unexpected)?;
-        staging::request_trial(&self.root, slot, &incoming.release, UpgradeOptions::DEFAULT, None, "")
+        Ok(incoming.release)
+    }
+
+    pub fn stage(&self, slot: Slot, reader: &mut dyn RangeReader) -> Result<Slots, HostError> {
+        staging::request_trial(&self.root, slot, &self.store_release(reader)?, UpgradeOptions::DEFAULT, None, "")
     }
 
     pub fn record(&self, slot: Slot, event: SlotEvent) {

@@ -9,6 +9,8 @@ pub mod probe;
 pub mod render;
 mod swap;
 mod system;
+#[cfg(test)]
+mod tests;
 mod trial;
 
 use std::convert::Infallible;

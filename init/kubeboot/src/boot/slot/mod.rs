@@ -55,7 +55,7 @@ pub fn run(_: &Args) -> Exit {
     }
 }
 
-fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<ActiveRelease, HostError> {
+pub(crate) fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Result<ActiveRelease, HostError> {
     files::create_directory(&root.path(paths::RUN), 0o755).context(format!("can't make {}", paths::RUN))?;
     let boot = count_boot(root);
     let store = ReleaseStore::open(root)?;
