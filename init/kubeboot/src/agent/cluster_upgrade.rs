@@ -48,16 +48,14 @@ pub(super) fn start_threads(root: &SystemRoot, this_node: &ThisNode, api: &Arc<R
         let serve = || distribution::serve_files(&server_root).map(|never| match never {});
         supervise::run_with_restarts(serve, |reason| info!("releases can't be passed on to other nodes: {reason}"));
     })?;
-    let target = WatchTarget::new(CONFIG_MAPS_PATH, format!("fieldSelector=metadata.name%3D{}", object::NAME));
-    let mut participant = Participant {
-        root: root.clone(),
-        this_node: this_node.clone(),
-        api: api.clone(),
-        changes: watches::watch_targets(api, vec![(target, &[])])?,
-        memory: Memory::default(),
-    };
+    let mut participant = Participant::new(root, this_node, api)?;
     runtime::spawn_thread("upgrade", move || {
-        let run_round = || participant.run_round().map(ControlFlow::Continue);
+        let run_round = || {
+            let pause = participant.run_round()?;
+            wait::sleep(pause.fixed);
+            participant.await_change(pause.until_change);
+            Ok(ControlFlow::Continue(()))
+        };
         supervise::run_with_restarts(run_round, |reason| info!("the cluster's upgrade is not followed: {reason}"));
     })
 }
@@ -83,8 +81,29 @@ struct Memory {
     hindrance: Option<(u64, StepProgress, Duration)>,
 }
 
+/// The pause after a round has two parts, of which a change of the object ends only the second.
+struct Pause {
+    fixed: Duration,
+    until_change: Duration,
+}
+
 impl Participant {
-    fn run_round(&mut self) -> Result<(), HostError> {
+    fn new(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<Self> {
+        let mut selector = format!("fieldSelector=metadata.name%3D{}", object::NAME);
+        // A worker that woke at every change would read the object for each step of each other node.
+        if !this_node.is_control_plane() {
+            selector += &format!("&labelSelector={}", object::name_lease_label(&this_node.node.name));
+        }
+        Ok(Participant {
+            root: root.clone(),
+            this_node: this_node.clone(),
+            api: api.clone(),
+            changes: watches::watch_targets(api, vec![(WatchTarget::new(CONFIG_MAPS_PATH, selector), &[])])?,
+            memory: Memory::default(),
+        })
+    }
+
+    fn run_round(&mut self) -> Result<Pause, HostError> {
         let api = self.api.api();
         self.resync_if_due(&api)?;
         let object = self.memory.object.take().map_or_else(|| store::read_object(&api), Ok)?;
@@ -98,7 +117,7 @@ impl Participant {
         }
         // Listing thousands of nodes takes seconds, and must remain a small part of an API server's work.
         let cost = clock::monotonic() - start;
-        let pause = match object.state.find_running_rollout().is_none() {
+        let until_change = match object.state.find_running_rollout().is_none() {
             _ if is_busy => BUSY_INTERVAL,
             false if controls => (cost * 10).clamp(BUSY_INTERVAL * 6, IDLE_INTERVAL * 2),
             _ => (cost * 100).clamp(IDLE_INTERVAL, RESYNC_INTERVAL),
@@ -106,10 +125,17 @@ impl Participant {
         if controls && object.metadata.is_some() && object.state.find_running_rollout().is_none() {
             self.check_channel_if_due(&api, &object)?;
         }
-        wait::sleep(BUSY_INTERVAL);
-        let changes = self.changes.recv_timeout(pause).into_iter().chain(self.changes.try_iter());
-        self.memory.object = (changes.take(watches::MAX_QUEUED_CHANGES).count() == 0).then_some(object);
-        Ok(())
+        // While only control planes of an earlier release write the object, a worker's watch sees no lease.
+        self.memory.object = Some(object).filter(UpgradeObject::has_current_labels);
+        Ok(Pause { fixed: BUSY_INTERVAL, until_change })
+    }
+
+    /// Returns whether the object may have changed.
+    fn await_change(&mut self, limit: Duration) -> bool {
+        let changes = self.changes.recv_timeout(limit).into_iter().chain(self.changes.try_iter());
+        let has_changed = changes.take(watches::MAX_QUEUED_CHANGES).count() > 0;
+        self.memory.object.take_if(|_| has_changed);
+        has_changed
     }
 
     fn resync_if_due(&mut self, api: &ApiClient) -> Result<(), HostError> {

@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
+use crate::hex::encode_hex;
 
 pub const NAME: &str = "upgrade";
 pub const PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/upgrade";
 /// The only key that is kubeboot's own.
 const STATE_KEY: &str = "state";
+/// The labels that repeat who holds a lease, so that a worker can watch for its own.
+const LABEL_PREFIX: &str = "lease.kubeboot.local/";
 
 /// The ConfigMap. The default stands for one that does not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,13 +42,35 @@ impl UpgradeObject {
     pub fn to_config_map(&self) -> Value {
         let mut data = json!(self.data);
         data[STATE_KEY] = json!(self.state).to_string().into();
-        let metadata = self.metadata.clone().unwrap_or_else(|| json!({"name": NAME, "namespace": NAMESPACE}));
+        let mut metadata = self.metadata.clone().unwrap_or_else(|| json!({"name": NAME, "namespace": NAMESPACE}));
+        if let Some(fields) = metadata.as_object_mut() {
+            fields.insert("labels".to_owned(), self.build_labels());
+        }
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
+    }
+
+    /// Returns false if the last writer of the state knew nothing of the labels, as earlier releases don't.
+    pub fn has_current_labels(&self) -> bool {
+        self.metadata.as_ref().is_none_or(|metadata| metadata["labels"] == self.build_labels())
+    }
+
+    fn build_labels(&self) -> Value {
+        let found = self.metadata.as_ref().and_then(|metadata| metadata["labels"].as_object());
+        let mut labels: Map<_, _> = found.cloned().unwrap_or_default();
+        labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
+        labels.insert(format!("{LABEL_PREFIX}last-event"), self.state.last_event_number().to_string().into());
+        labels.extend(self.state.leases.keys().map(|node| (name_lease_label(node), "".into())));
+        labels.into()
     }
 
     pub fn parse_config(&self) -> Result<UpgradeConfig, ConfigError> {
         UpgradeConfig::parse(&self.data)
     }
+}
+
+/// Names the label that the ConfigMap has while this node holds a lease. A node's name may be too long for a label.
+pub fn name_lease_label(node: &str) -> String {
+    format!("{LABEL_PREFIX}{}", encode_hex(&Sha256::digest(node)[..8]))
 }
 
 /// Reads only the number of a node's lease. The supervisor is as old as the OS image, and must not depend on more.

@@ -333,3 +333,21 @@ proptest! {
         prop_assert_eq!(cluster.show().matches(" done").count(), 7, "{}", cluster.show());
     }
 }
+
+#[test]
+fn labels_name_the_holders_and_keep_those_of_others() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.object.metadata = Some(serde_json::json!({"labels": {"team": "a"}}));
+    cluster.start(false);
+    for holder in ["cp0", "cp1"] {
+        assert_eq!(cluster.run(1), holder);
+        assert!(!cluster.object.has_current_labels());
+        cluster.object = UpgradeObject::from_config_map(&cluster.object.to_config_map()).unwrap();
+        assert!(cluster.object.has_current_labels());
+    }
+    let metadata = cluster.object.metadata.unwrap();
+    let labels: std::collections::BTreeSet<_> = metadata["labels"].as_object().unwrap().keys().cloned().collect();
+    // Nodes of different releases must agree on a label's name.
+    let expected = ["lease.kubeboot.local/306b6a7bc62143ed", "lease.kubeboot.local/last-event", "team"];
+    assert_eq!(labels, expected.map(str::to_owned).into());
+}

@@ -1,7 +1,7 @@
 //! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
 
-use crate::api_client::ApiClient;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::ApiClient;
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -30,7 +30,7 @@ pub fn update_object<T, E>(
         let mut after = before.clone();
         let result = change(&mut after, &list_nodes(api, "")?);
         let written = match &before.metadata {
-            _ if result.is_err() || after == before => return Ok(result),
+            _ if result.is_err() || (after == before && before.has_current_labels()) => return Ok(result),
             Some(_) => api.put(object::PATH, &after.to_config_map()),
             None => api.post(CONFIG_MAPS_PATH, &after.to_config_map()),
         };
