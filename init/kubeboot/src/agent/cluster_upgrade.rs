@@ -1,6 +1,7 @@
 //! This node's part in its cluster's upgrade: it reports its release, and acts when it holds the upgrade lease. A
 //! control plane also grants the leases. All this has its own thread, because a transfer or a drain takes minutes.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
@@ -23,7 +24,7 @@ use crate::sys::{clock, files, runtime, supervise, wait};
 use crate::upgrade::cluster::steps::StepHindrance;
 use crate::upgrade::cluster::{distribution, rollout, steps, store};
 use crate::upgrade::supervisor_channel::read_release_status;
-use model::cluster_upgrade::controller::advance_rollout;
+use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use model::cluster_upgrade::holder::judge_step;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{NodeReport, StepProgress};
@@ -38,6 +39,10 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 /// How often the object is read and the report is written, although neither seems to have changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// Each lease that ends wakes all control planes, so without this pause a large cluster would be listed all the time.
+const PAUSE_PER_LISTED_NODE: Duration = Duration::from_millis(5);
+/// The Nodes of up to this many holders are read one by one.
+const MAX_SINGLE_READS: usize = 10;
 const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a step may keep failing to begin before it stops the rollout.
 const RETRY_LIMIT: Duration = Duration::from_secs(120);
@@ -109,12 +114,7 @@ impl Participant {
         let object = self.memory.object.take().map_or_else(|| store::read_object(&api), Ok)?;
         let is_busy = self.follow_lease(&api, &object.state)?;
         let (start, controls) = (clock::monotonic(), self.this_node.is_control_plane() && !is_busy);
-        if controls && object.state.rollout.is_some() {
-            let Ok(()) = store::update_object(&api, |object, nodes| {
-                advance_rollout(object, nodes, clock::unix_seconds());
-                Ok::<_, Infallible>(())
-            })?;
-        }
+        let listed = if controls && object.state.rollout.is_some() { control_rollout(&api)? } else { 0 };
         // Listing thousands of nodes takes seconds, and must remain a small part of an API server's work.
         let cost = clock::monotonic() - start;
         let until_change = match object.state.find_running_rollout().is_none() {
@@ -127,7 +127,7 @@ impl Participant {
         }
         // While only control planes of an earlier release write the object, a worker's watch sees no lease.
         self.memory.object = Some(object).filter(UpgradeObject::has_current_labels);
-        Ok(Pause { fixed: BUSY_INTERVAL, until_change })
+        Ok(Pause { fixed: (PAUSE_PER_LISTED_NODE * listed).clamp(BUSY_INTERVAL, IDLE_INTERVAL * 2), until_change })
     }
 
     /// Returns whether the object may have changed.
@@ -223,4 +223,23 @@ impl Participant {
         self.memory.channel_check = (object.data.clone(), clock::monotonic() + CHANNEL_INTERVAL);
         Ok(())
     }
+}
+
+/// Ends and grants leases. Returns how many Nodes it has listed for that.
+fn control_rollout(api: &ApiClient) -> Result<u32, HostError> {
+    let object = store::read_object(api)?;
+    let leases = &object.state.leases;
+    if leases.len() <= MAX_SINGLE_READS
+        && object.has_current_labels()
+        && only_waits_for_holders(&object, &store::read_nodes(api, leases.keys())?)
+    {
+        return Ok(0);
+    }
+    let listed = Cell::new(0);
+    let Ok(()) = store::update_object(api, |object, nodes| {
+        listed.update(|count| count + nodes.len() as u32);
+        advance_rollout(object, nodes, clock::unix_seconds());
+        Ok::<_, Infallible>(())
+    })?;
+    Ok(listed.get())
 }

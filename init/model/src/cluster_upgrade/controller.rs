@@ -42,6 +42,15 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
     }
 }
 
+/// Returns whether all leases are taken and none has ended, so that the other nodes need not be read.
+pub fn only_waits_for_holders(object: &UpgradeObject, holders: &[ClusterNode]) -> bool {
+    let (leases, mut state) = (&object.state.leases, object.state.clone());
+    let is_kept = |(name, lease): (&String, _)| {
+        collect_outcome(&mut state, lease, holders.iter().find(|node| node.name == *name)).is_none()
+    };
+    object.parse_config().is_ok_and(|config| leases.len() >= config.max_unavailable) && leases.iter().all(is_kept)
+}
+
 /// Returns how a lease has ended, or none if its node keeps it.
 fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<&ClusterNode>) -> Option<String> {
     let (Some(rollout), Some(node)) = (&mut state.rollout, node) else {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use crate::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
-use crate::cluster_upgrade::controller::advance_rollout;
+use crate::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::plan::{ClusterPlan, build_rollout, plan_rollout};
 use crate::cluster_upgrade::report::{ClusterNode, NodeReport, StepProgress, has_older_control_plane};
@@ -320,7 +320,9 @@ proptest! {
                 _ => (0..=index).for_each(|index| cluster.answer(index, StepProgress::Done)),
             }
             let before = cluster.object.state.clone();
+            let only_waits = only_waits_for_holders(&cluster.object, &cluster.nodes);
             cluster.advance();
+            prop_assert!(!only_waits || cluster.object.state == before);
             check_invariants(&cluster, &before);
         }
         cluster.nodes.iter_mut().for_each(|node| node.is_ready = true);

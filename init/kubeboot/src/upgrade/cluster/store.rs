@@ -1,7 +1,7 @@
 //! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::api_client::ApiClient;
+use crate::api_client::{ApiClient, ApiError};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -54,6 +54,12 @@ pub fn list_nodes(api: &ApiClient, label: &str) -> Result<Vec<ClusterNode>, Host
         }
     }
     Err(HostError::unexpected(format!("the cluster has more than {} nodes", nodes.len())))
+}
+
+/// Reads the nodes with these names, as far as they exist.
+pub fn read_nodes<'a>(api: &ApiClient, names: impl Iterator<Item = &'a String>) -> Result<Vec<ClusterNode>, ApiError> {
+    let nodes = names.filter_map(|name| api.get_optional(&format!("/api/v1/nodes/{name}")).transpose());
+    nodes.map(|node| Ok(ClusterNode::from_json(&node?))).collect()
 }
 
 pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Result<(), HostError> {
