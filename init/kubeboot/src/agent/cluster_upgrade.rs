@@ -1,6 +1,9 @@
 //! This node's part in its cluster's upgrade: it reports its release, and acts when it holds the upgrade lease. A
 //! control plane also grants the leases. All this has its own thread, because a transfer or a drain takes minutes.
 
+#[cfg(test)]
+mod tests;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,0 +1,6 @@
+//! Rollouts with a real etcd and a real API server, and without machines.
+//!
+//! `ETCD=PATH KUBE_APISERVER=PATH cargo test --lib cluster_upgrade::tests::real -- --ignored --test-threads=1`
+
+mod cluster;
+mod rollouts;

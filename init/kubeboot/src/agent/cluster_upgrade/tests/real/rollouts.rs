@@ -1,0 +1,207 @@
+//! The order of a rollout, its leases, an admin's commands, and the load on the API server.
+
+use std::ops::Range;
+
+use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
+use model::cluster_upgrade::controller::advance_rollout;
+use model::cluster_upgrade::object;
+use model::slots::SlotEvent;
+
+use crate::agent::cluster_upgrade::tests::real::cluster::{
+    Metrics, TestCluster, TestNode, map_in_parallel, send_command,
+};
+use crate::release::sample::build_release;
+use crate::sys::clock;
+use crate::upgrade::cluster::store;
+
+const NODES: usize = 500;
+const WORKERS: usize = NODES - 3;
+const MAX_UNAVAILABLE: usize = 50;
+const PASS: &[SlotEvent] = &[SlotEvent::Commit];
+const FAIL: &[SlotEvent] = &[SlotEvent::Fail, SlotEvent::Condemn];
+const NOBODY: [String; 0] = [];
+
+fn name_workers(numbers: Range<usize>) -> Vec<String> {
+    numbers.map(|number| format!("worker-{number:03}")).collect()
+}
+
+fn allow_at_once(cluster: &TestCluster, workers: usize) {
+    let limit = [("max-unavailable".to_owned(), workers.to_string())];
+    cluster.send_command(UpgradeCommand::Configure(limit.into())).unwrap();
+}
+
+fn build_override(node: &str) -> UpgradeCommand {
+    UpgradeCommand::Override { node: node.to_owned(), reason: "it is broken".to_owned() }
+}
+
+/// Checks that exactly these nodes begin, and lets them succeed.
+#[track_caller]
+fn upgrade_next(cluster: &mut TestCluster, expected: &[String]) {
+    assert_eq!(cluster.advance(), expected);
+    cluster.end_trials(expected, PASS);
+}
+
+#[test]
+#[ignore = "needs etcd and kube-apiserver, and a minute"]
+fn five_hundred_nodes_upgrade_in_order() {
+    let start = clock::monotonic();
+    let mut cluster = TestCluster::start(3, WORKERS);
+    let (before, started) = (cluster.read_metrics(), clock::monotonic());
+    let absent = cluster.switch_off("worker-496");
+    allow_at_once(&cluster, MAX_UNAVAILABLE);
+    cluster.start_rollout(build_release(2));
+    check_control_planes_go_one_at_a_time(&mut cluster);
+    check_workers_stay_within_the_limit(&mut cluster);
+    check_pause(&mut cluster);
+    check_failure_stops_the_rollout(&mut cluster);
+    check_dead_holders_keep_their_leases(&mut cluster);
+    for batch in name_workers(270..496).chunks(MAX_UNAVAILABLE) {
+        upgrade_next(&mut cluster, batch);
+    }
+    check_end_and_catching_up(&mut cluster, absent);
+    let [setup, rollout] = [started - start, clock::monotonic() - started].map(|time| time.as_secs());
+    println!("report: {NODES} nodes started in {setup} s, and were upgraded in {rollout} s");
+    check_load(&before, &cluster.read_metrics());
+}
+
+fn check_control_planes_go_one_at_a_time(cluster: &mut TestCluster) {
+    assert_eq!(cluster.advance(), ["cp-0"]);
+    let leases = cluster.read_object().state.leases;
+    assert_eq!((cluster.advance().len(), cluster.read_object().state.leases), (1, leases));
+    assert!(!cluster.nodes["cp-0"].is_lease_lost());
+    let away = cluster.switch_off("cp-2");
+    cluster.end_trials(&["cp-0".to_owned()], PASS);
+    assert_eq!(cluster.advance(), NOBODY, "etcd would lose its quorum");
+    cluster.switch_on(away);
+    upgrade_next(cluster, &["cp-1".to_owned()]);
+    upgrade_next(cluster, &["cp-2".to_owned()]);
+}
+
+fn check_workers_stay_within_the_limit(cluster: &mut TestCluster) {
+    upgrade_next(cluster, &name_workers(0..1));
+    assert_eq!(cluster.advance(), name_workers(1..51));
+    let pause = cluster.nodes.get_mut("cp-0").unwrap().run_round();
+    assert!(NODES as f64 / pause.fixed.as_secs_f64() <= 200.0, "a control plane lists too many Nodes a second");
+    cluster.end_trials(&name_workers(1..21), PASS);
+    assert_eq!(cluster.advance(), name_workers(21..71));
+}
+
+fn check_pause(cluster: &mut TestCluster) {
+    cluster.send_command(UpgradeCommand::Pause).unwrap();
+    upgrade_next(cluster, &name_workers(21..71));
+    assert_eq!(cluster.advance(), NOBODY);
+    cluster.send_command(UpgradeCommand::Resume).unwrap();
+    assert_eq!(cluster.advance(), name_workers(71..121));
+}
+
+fn check_failure_stops_the_rollout(cluster: &mut TestCluster) {
+    cluster.end_trials(&name_workers(71..72), FAIL);
+    upgrade_next(cluster, &name_workers(72..121));
+    assert_eq!(cluster.advance(), NOBODY);
+    assert_eq!(cluster.read_object().state.rollout.unwrap().failure.unwrap().node, "worker-071");
+    assert!(matches!(cluster.send_command(UpgradeCommand::Resume), Err(CommandRefusal::Condemned(..))));
+    cluster.send_command(build_override("worker-071")).unwrap();
+    assert_eq!(cluster.advance(), name_workers(121..171));
+}
+
+/// A holder may only be cut off, so its lease ends only by an override or with its Node.
+fn check_dead_holders_keep_their_leases(cluster: &mut TestCluster) {
+    let dead = name_workers(121..124);
+    let nodes: Vec<_> = dead.iter().map(|name| cluster.switch_off(name)).collect();
+    cluster.end_trials(&name_workers(124..171), PASS);
+    assert_eq!(cluster.advance(), [dead.clone(), name_workers(171..218)].concat());
+    assert!(!nodes.iter().any(TestNode::is_lease_lost));
+    map_in_parallel(&dead[..2], |name| send_command(&cluster.api, &build_override(name)).unwrap());
+    assert!(cluster.api.delete("/api/v1/nodes/worker-123").unwrap());
+    assert_eq!(cluster.advance(), name_workers(171..221));
+    assert!(nodes.iter().all(TestNode::is_lease_lost));
+    cluster.end_trials(&name_workers(171..220), PASS);
+    upgrade_next(cluster, &name_workers(220..270));
+}
+
+fn check_end_and_catching_up(cluster: &mut TestCluster, mut absent: TestNode) {
+    assert_eq!(cluster.advance(), NOBODY);
+    let state = cluster.read_object().state;
+    let end = "1.37.2-2 is rolled out; passed over: worker-071, worker-121, worker-122, worker-496";
+    assert_eq!((state.history.last().unwrap().text.as_str(), state.overrides.len()), (end, 3));
+    absent.machine.store_release(&mut build_release(2)).unwrap();
+    absent.run_round();
+    cluster.switch_on(absent);
+    upgrade_next(cluster, &name_workers(496..497));
+    assert_eq!(cluster.advance(), NOBODY);
+    let mut old = store::list_nodes(&cluster.api, "").unwrap();
+    old.retain(|node| node.report.as_ref().unwrap().version.to_string() != "1.37.2-2");
+    assert_eq!(Vec::from_iter(old.iter().map(|node| &node.name)), ["worker-071", "worker-121", "worker-122"]);
+}
+
+/// The counts include the requests of the test itself. A worker that woke for the steps of others would read the object
+/// in each of the twenty rounds.
+fn check_load(before: &Metrics, after: &Metrics) {
+    let count = |name, resource, verb| after.count_since(before, name, &[("resource", resource), ("verb", verb)]);
+    let requests = |resource, verb| count("apiserver_request_total", resource, verb);
+    let kibibytes = |resource, verb| count("apiserver_response_sizes_sum", resource, verb) / 1024.0;
+    let events = after.count_since(before, "apiserver_watch_events_total", &[("resource", "configmaps")]);
+    let figures = [
+        ("reads of the upgrade object", requests("configmaps", "GET"), 8.0),
+        ("KiB in them", kibibytes("configmaps", "GET"), 120.0),
+        ("writes of the upgrade object", requests("configmaps", "PUT"), 0.3),
+        ("events of its watches", events, 4.0),
+        // A node has the file, prepares, works, is done, and has no lease. A slow run adds a resync.
+        ("reports", requests("nodes", "PATCH"), 6.0),
+        ("pages of Nodes", requests("nodes", "LIST"), 2.0),
+        ("KiB in them", kibibytes("nodes", "LIST"), 250.0),
+    ];
+    let figures = figures.map(|(what, total, limit)| (what, total / NODES as f64, limit));
+    println!("report: per node: {}", figures.map(|(what, found, _)| format!("{found:.1} {what}")).join(", "));
+    for (what, found, limit) in figures {
+        assert!(found > 0.0 && found <= limit, "{what}: {found} per node");
+    }
+}
+
+#[test]
+#[ignore = "needs etcd and kube-apiserver"]
+fn no_nodes_are_listed_while_the_only_holder_works() {
+    let mut cluster = TestCluster::start(1, 2);
+    cluster.start_rollout(build_release(2));
+    upgrade_next(&mut cluster, &["cp-0".to_owned()]);
+    assert_eq!(cluster.advance(), ["worker-000"]);
+    let before = cluster.read_metrics();
+    assert_eq!(cluster.advance(), ["worker-000"]);
+    let lists = [("resource", "nodes"), ("verb", "LIST")];
+    assert_eq!(cluster.read_metrics().count_since(&before, "apiserver_request_total", &lists), 0.0);
+    cluster.end_trials(&name_workers(0..1), PASS);
+    assert_eq!(cluster.advance(), ["worker-001"]);
+}
+
+/// Grants the next leases as a release that knows no labels, and keeps the metadata as it is.
+fn grant_without_labels(cluster: &TestCluster) {
+    let mut object = cluster.read_object();
+    advance_rollout(&mut object, &store::list_nodes(&cluster.api, "").unwrap(), clock::unix_seconds());
+    let mut config_map = object.to_config_map();
+    config_map["metadata"] = object.metadata.unwrap();
+    cluster.api.put(object::PATH, &config_map).unwrap();
+}
+
+#[test]
+#[ignore = "needs etcd and kube-apiserver"]
+fn workers_find_the_leases_of_an_older_control_plane() {
+    let mut cluster = TestCluster::start(1, 3);
+    cluster.start_rollout(build_release(2));
+    upgrade_next(&mut cluster, &["cp-0".to_owned()]);
+    upgrade_next(&mut cluster, &name_workers(0..1));
+    // A newer control plane adds the label.
+    grant_without_labels(&cluster);
+    assert_eq!(cluster.advance(), ["worker-001"]);
+    // Without one, a worker that has once read the object keeps reading it.
+    cluster.send_command(UpgradeCommand::Pause).unwrap();
+    cluster.end_trials(&name_workers(1..2), PASS);
+    grant_without_labels(&cluster);
+    let last = cluster.nodes.get_mut("worker-002").unwrap();
+    last.agent.memory.next_resync = clock::monotonic();
+    last.run_round();
+    cluster.api.merge_patch(object::PATH, &serde_json::json!({"data": {"paused": null}})).unwrap();
+    grant_without_labels(&cluster);
+    let last = cluster.nodes.get_mut("worker-002").unwrap();
+    last.run_round();
+    assert!(last.is_upgrading());
+}
