@@ -1,6 +1,17 @@
 //! kubeboot turns the machine that boots it into a Kubernetes node.
 //!
-//! For the reading order and the invariants see `docs/architecture.md`.
+//! [`cli`] parses the command line, and runs an admin's command or one of three programs:
+//! - [`boot`] runs once. It mounts a [`release`], reads the settings from [`sources`] and the facts of the [`machine`],
+//!   and writes the files of the [`node`]. A machine that joins first asks a control plane, through [`enrolment`].
+//! - [`agent`] runs as long as the node does. It starts the [`server`], the [`mesh`] and [`discovery`], maintains
+//!   [`etcd`], the [`cluster`] and certificates ([`renewal`]), and leads the cluster's [`upgrade`].
+//! - [`supervisor`] swaps this machine's release and judges its trial.
+//!
+//! The [`server`] admits machines through [`enrolment`], and passes admins' requests to [`admin`]. A request for an
+//! upgrade only changes the slot table, from which the supervisor takes its orders. The [`api_client`] talks to API
+//! servers, on a worker through the [`balancer`]. [`sys`] wraps the operating system for all of them.
+//!
+//! A module imports only those below it in the table of `docs/architecture.md`, which also has the invariants.
 
 pub mod admin;
 pub mod agent;

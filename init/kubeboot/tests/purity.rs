@@ -35,6 +35,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/tests/documents.rs",
     "init/kubeboot/tests/firewall.rs",
     "init/kubeboot/tests/mesh_simulation.rs",
+    "init/kubeboot/tests/module_order.rs",
     "init/kubeboot/tests/purity.rs",
     "init/kubeboot/tests/units.rs",
     "qemu-tests/src/lib.rs",

@@ -1,0 +1,119 @@
+//! Tests that each module of `init/kubeboot/src` imports only modules below it in the table of `docs/architecture.md`,
+//! so that there is no cycle. Tests may import upwards: some need a whole server.
+#![allow(clippy::disallowed_methods, reason = "a test that reads the sources")]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Returns the modules of the table, the top one first.
+fn read_module_order() -> Vec<&'static str> {
+    let (_, section) = include_str!("../../../docs/architecture.md").split_once("\n## Modules\n").expect("a section");
+    let lines = section.lines().take_while(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect()
+}
+
+fn source_folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+}
+
+/// Removes lines of comments and `#[cfg(test)]` modules from code that rustfmt has formatted.
+fn remove_tests_and_comments(text: &str) -> String {
+    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//")).peekable();
+    let mut code = Vec::new();
+    while let Some(line) = lines.next() {
+        match lines.next_if(|next| line == "#[cfg(test)]" && parse_module_name(next).is_some()) {
+            Some(module) if module.ends_with('{') => while lines.next().is_some_and(|line| line != "}") {},
+            Some(_) => {}
+            None => code.push(line),
+        }
+    }
+    code.join("\n")
+}
+
+/// Returns the name of the module that a line declares.
+fn parse_module_name(line: &str) -> Option<&str> {
+    let (before, after) = line.split_once("mod ")?;
+    (before.is_empty() || before.starts_with("pub")).then(|| split_name(after).0)
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !c.is_alphanumeric() && !"_*".contains(c)).unwrap_or(text.len()))
+}
+
+/// Lists the modules in files of their own that the code declares.
+fn list_submodules(code: &str) -> impl Iterator<Item = &str> {
+    code.lines().filter(|line| line.ends_with(';')).filter_map(parse_module_name)
+}
+
+/// Lists what the code names in the crate's root. Its module is `depth` levels below the root.
+fn list_imports(code: &str, depth: usize) -> BTreeSet<&str> {
+    let mut imports = BTreeSet::new();
+    for root in ["crate::".to_owned(), "super::".repeat(depth)] {
+        for (at, _) in code.match_indices(&root) {
+            let path = &code[at + root.len()..];
+            imports.insert(split_name(path).0);
+            let mut level = 0;
+            for (at, c) in path.char_indices() {
+                level += i32::from(c == '{') - i32::from(c == '}');
+                match (level, c) {
+                    (0, _) => break,
+                    (1, '{' | ',') => _ = imports.insert(split_name(path[at + 1..].trim_start()).0),
+                    _ => {}
+                }
+            }
+        }
+    }
+    imports.remove("");
+    imports
+}
+
+#[test]
+fn table_lists_every_module_once() {
+    let root = fs::read_to_string(source_folder().join("lib.rs")).unwrap();
+    let (mut declared, mut listed) = (list_submodules(&root).collect::<Vec<_>>(), read_module_order());
+    declared.sort_unstable();
+    listed.sort_unstable();
+    assert_eq!(declared, listed, "lib.rs (left) differs from the modules in docs/architecture.md (right)");
+}
+
+#[test]
+fn modules_import_only_downwards() {
+    let order = read_module_order();
+    let mut upwards = Vec::new();
+    for (rank, top) in order.iter().enumerate() {
+        let mut modules = vec![PathBuf::from(top)];
+        while let Some(module) = modules.pop() {
+            let files = [module.with_extension("rs"), module.join("mod.rs")];
+            let file = files.iter().find(|file| source_folder().join(file).exists());
+            let file = file.unwrap_or_else(|| panic!("neither of {files:?} exists"));
+            let code = remove_tests_and_comments(&fs::read_to_string(source_folder().join(file)).unwrap());
+            modules.extend(list_submodules(&code).map(|name| module.join(name)));
+            let imports = list_imports(&code, module.iter().count()).into_iter();
+            let forbidden = imports.filter(|name| !order[rank..].contains(name));
+            upwards.extend(forbidden.map(|name| format!("{} imports {name}", file.display())));
+        }
+    }
+    assert!(upwards.is_empty(), "move what is shared down; the order is in docs/architecture.md: {upwards:#?}");
+}
+
+#[test]
+fn imports_are_found_in_every_form() {
+    for (code, depth, expected) in [
+        ("use crate::a::{b, c};", 1, "a"),
+        ("use crate::{a, b::{c, d}, e as f};", 1, "a b e"),
+        ("use crate::{\n    a,\n    b::c,\n};", 1, "a b"),
+        ("f(crate::a::g(), h)", 1, "a"),
+        ("use crate::*;", 1, "*"),
+        ("use super::{a, b};", 1, "a b"),
+        ("use super::a;\nsuper::super::b::f()", 2, "b"),
+    ] {
+        assert_eq!(Vec::from_iter(list_imports(code, depth)).join(" "), expected, "{code}");
+    }
+}
+
+#[test]
+fn code_after_a_test_module_counts() {
+    let text = "/// crate::a\n#[cfg(test)]\npub mod b;\nmod c;\n#[cfg(test)]\nmod tests {\n    use crate::d;\n}\nuse crate::e;";
+    assert_eq!(remove_tests_and_comments(text), "mod c;\nuse crate::e;");
+}
