@@ -34,6 +34,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/tests/balancer.rs",
     "init/kubeboot/tests/documents.rs",
     "init/kubeboot/tests/firewall.rs",
+    "init/kubeboot/tests/fuzz_seeds.rs",
     "init/kubeboot/tests/mesh_simulation.rs",
     "init/kubeboot/tests/module_order.rs",
     "init/kubeboot/tests/purity.rs",
