@@ -45,15 +45,15 @@ impl PinnedSettings {
         Ok(pinned)
     }
 
-    /// Returns the settings for a later boot: the pinned ones, except for the [`UNPINNED_KEYS`] that a source other
+    /// Returns the settings for a later boot: the pinned ones, except for each `UnpinnedKey` that a source other
     /// than user-data gives now.
     pub fn effective_settings(&self, now: &ValidatedSettings) -> Settings {
         let mut settings = self.settings.clone();
-        for (key, _) in now.origins.iter().filter(|(key, origin)| is_unpinned(key, origin)) {
-            match key.as_str() {
-                "admin" => settings.admin.clone_from(&now.settings.admin),
-                "log-level" => settings.log_level.clone_from(&now.settings.log_level),
-                _ => settings.report.clone_from(&now.settings.report),
+        for key in now.origins.iter().filter_map(|(key, origin)| find_unpinned_key(key, origin)) {
+            match key {
+                UnpinnedKey::Admin => settings.admin.clone_from(&now.settings.admin),
+                UnpinnedKey::Report => settings.report.clone_from(&now.settings.report),
+                UnpinnedKey::LogLevel => settings.log_level.clone_from(&now.settings.log_level),
             }
         }
         settings
@@ -83,12 +83,29 @@ impl fmt::Display for SettingDifference {
 
 /// Keys that are not pinned, because they don't change the cluster itself: the admins' ssh keys, the device that gets
 /// this boot's events, and how much the services log. Whoever controls the machine's boot must be able to replace a lost admin key.
-pub const UNPINNED_KEYS: [&str; 3] = ["admin", "report", "log-level"];
+enum UnpinnedKey {
+    Admin,
+    Report,
+    LogLevel,
+}
 
-/// Returns whether a key is read again at each boot. User-data never counts: a USB stick that anyone plugged in, or
-/// a volume that a tenant attached, must not name the cluster's admins.
-fn is_unpinned(key: &str, origin: &Origin) -> bool {
-    UNPINNED_KEYS.contains(&key) && !matches!(origin.source, Source::UserData { .. })
+/// Returns the key if it is read again from this origin at each boot. User-data never counts: a USB stick that anyone
+/// plugged in, or a volume that a tenant attached, must not name the cluster's admins.
+fn find_unpinned_key(key: &str, origin: &Origin) -> Option<UnpinnedKey> {
+    match origin.source {
+        Source::UserData { .. } => None,
+        Source::Manual
+        | Source::Credential { .. }
+        | Source::KernelCommandLine
+        | Source::Baked
+        | Source::Cluster
+        | Source::Default => match key {
+            "admin" => Some(UnpinnedKey::Admin),
+            "report" => Some(UnpinnedKey::Report),
+            "log-level" => Some(UnpinnedKey::LogLevel),
+            _ => None,
+        },
+    }
 }
 
 /// Finds the keys whose value now differs from the pinned one. Only keys that some source gives now are compared,
@@ -101,7 +118,9 @@ pub fn find_differences(
     let (pinned_values, new_values) = (flatten_settings(&pinned.settings), flatten_settings(now));
     origins
         .iter()
-        .filter(|(key, origin)| key.as_str() != crate::settings::keys::TOKEN_KEY && !is_unpinned(key, origin))
+        .filter(|(key, origin)| {
+            key.as_str() != crate::settings::keys::TOKEN_KEY && find_unpinned_key(key, origin).is_none()
+        })
         .filter_map(|(key, origin)| {
             let [pinned, now] =
                 [&pinned_values, &new_values].map(|values| values.get(key).cloned().unwrap_or_default());

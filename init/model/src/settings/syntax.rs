@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
+use crate::kubernetes::addons::ADDON_NAMES;
 use crate::ssh::SshReader;
 
 /// RFC 1123 label in lower case: letters, digits and inner hyphens, 1 to 63 characters.
@@ -97,7 +98,7 @@ pub fn is_log_level(text: &str) -> bool {
 
 /// The name of an add-on that this release has.
 pub fn is_addon(text: &str) -> bool {
-    text == "coredns"
+    ADDON_NAMES.contains(&text)
 }
 
 /// `http://host[:port][/path]` or `https://…`, without spaces and control characters.
