@@ -82,8 +82,19 @@ pub enum UpgradeMessage {
 
 impl MaintenanceRequest {
     pub fn is_allowed_on_workers(&self) -> bool {
-        !self.changes_cluster_upgrade()
-            && !matches!(self, Self::EtcdSnapshot {} | Self::EtcdList {} | Self::EtcdRestore { .. } | Self::Backup {})
+        match self {
+            Self::Upgrade { cluster, .. } => !cluster,
+            Self::UpgradeStatus {}
+            | Self::Rollback { .. }
+            | Self::ReleaseList {}
+            | Self::ReleaseVerify {}
+            | Self::Node { .. } => true,
+            Self::SteerUpgrade { .. }
+            | Self::EtcdSnapshot {}
+            | Self::EtcdList {}
+            | Self::EtcdRestore { .. }
+            | Self::Backup {} => false,
+        }
     }
 
     pub(super) fn changes_cluster_upgrade(&self) -> bool {
