@@ -52,9 +52,18 @@ struct CommandLine {
     target: target::Target,
 }
 
-/// Every subcommand has a variant here and a module of its own. Subcommands that only units run are hidden.
+/// Every subcommand has a variant in one of the two enums, and a module of its own.
 #[derive(Debug, Subcommand)]
 enum Command {
+    #[command(flatten)]
+    Local(LocalCommand),
+    #[command(flatten)]
+    Remote(RemoteCommand),
+}
+
+/// The commands that act on the machine that they run on. Those that only units run are hidden.
+#[derive(Debug, Subcommand)]
+enum LocalCommand {
     /// Configure this machine as the node that its settings describe
     #[command(hide = true)]
     Boot(boot::Args),
@@ -86,14 +95,43 @@ enum Command {
     /// On the console of a machine without a role: explain what to do, and offer to do it
     #[command(hide = true)]
     Prompt(prompt::Args),
-    /// Show what this machine is and whether it is healthy
-    Status(status::Args),
-    /// Show the nodes in the cluster's mesh, and which of them answer
-    Members(members::Args),
     /// Return this machine to its state before the first boot
     Reset(reset::Args),
     /// Show how long each phase of this boot took
     Timeline(timeline::Args),
+    /// Lead this machine's upgrades and rollbacks
+    #[command(hide = true)]
+    Supervise(crate::supervisor::Args),
+    /// During a live swap: render the configuration of this release's programs
+    #[command(hide = true)]
+    Render(render::Args),
+    /// In a trial's probe pod: connect to Services, and report the results
+    #[command(hide = true)]
+    Probe(probe::Args),
+    /// Print the version of this program
+    #[command(display_order = 100)]
+    Version(version::Args),
+    /// Print a shell's completion script
+    #[command(display_order = 101)]
+    Completion(completion::Args),
+    /// Print a command's manual page
+    #[command(display_order = 102)]
+    Man(man::Args),
+    /// Choose the release to boot, check it, and mount it
+    #[command(hide = true)]
+    Slot(slot::Args),
+    /// Import kubeboot's own image into containerd, or the archives of a volume
+    #[command(hide = true)]
+    Images(images::Args),
+}
+
+/// The commands that take `--node`.
+#[derive(Debug, Subcommand)]
+enum RemoteCommand {
+    /// Show what this machine is and whether it is healthy
+    Status(status::Args),
+    /// Show the nodes in the cluster's mesh, and which of them answer
+    Members(members::Args),
     /// Take a machine or its cluster to another release or OS image, and back by itself if that fails
     Upgrade(upgrade::Args),
     /// Return a machine or its cluster to the previous release or OS image, or cancel its upgrade
@@ -104,15 +142,6 @@ enum Command {
     Etcd(etcd::Args),
     /// Save what a new machine needs to bring the cluster back, encrypted for the admins
     Backup(backup::Args),
-    /// Lead this machine's upgrades and rollbacks
-    #[command(hide = true)]
-    Supervise(crate::supervisor::Args),
-    /// During a live swap: render the configuration of this release's programs
-    #[command(hide = true)]
-    Render(render::Args),
-    /// In a trial's probe pod: connect to Services, and report the results
-    #[command(hide = true)]
-    Probe(probe::Args),
     /// Drain, reboot, shut down or remove a node
     Node(node::Args),
     /// Create, list, inspect and revoke tokens
@@ -128,27 +157,13 @@ enum Command {
     Logs(logs::Args),
     /// Collect what is needed to find a fault, without secrets
     SupportBundle(support_bundle::Args),
-    /// Print the version of this program
-    Version(version::Args),
-    /// Print a shell's completion script
-    Completion(completion::Args),
-    /// Print a command's manual page
-    Man(man::Args),
-    /// Choose the release to boot, check it, and mount it
-    #[command(hide = true)]
-    Slot(slot::Args),
-    /// Import kubeboot's own image into containerd, or the archives of a volume
-    #[command(hide = true)]
-    Images(images::Args),
 }
 
 /// Returns whether a command, such as `token create`, can run on another machine, which `--node` names.
 fn supports_node_flag(command: &[&str]) -> bool {
     match command {
         ["token", "generate" | "inspect"] | ["release", "inspect"] => false,
-        ["upgrade" | "rollback" | "release" | "etcd" | "backup", ..] => true,
-        [name, ..] => ["status", "members", "node", "token", "kubeconfig", "user", "admin", "logs", "support-bundle"]
-            .contains(name),
+        [name, ..] => RemoteCommand::has_subcommand(name),
         [] => true,
     }
 }
@@ -258,57 +273,68 @@ pub fn main() -> std::process::ExitCode {
         }
     };
     match command_line.command {
-        Command::Agent(_)
-        | Command::Balancer(_)
-        | Command::Health(_)
-        | Command::Images(_)
-        | Command::Initrd(_)
-        | Command::OsHealth(_)
-        | Command::Supervise(_)
-        | Command::Slot(_) => log::start_service_log(),
+        Command::Local(
+            LocalCommand::Agent(_)
+            | LocalCommand::Balancer(_)
+            | LocalCommand::Health(_)
+            | LocalCommand::Images(_)
+            | LocalCommand::Initrd(_)
+            | LocalCommand::OsHealth(_)
+            | LocalCommand::Supervise(_)
+            | LocalCommand::Slot(_),
+        ) => log::start_service_log(),
         _ => log::start_command_log(),
     }
-    run_command(command_line.command, &command_line.target).into()
+    let exit = match command_line.command {
+        Command::Local(command) => run_local_command(command),
+        Command::Remote(command) => run_remote_command(command, &command_line.target),
+    };
+    exit.into()
 }
 
-fn run_command(command: Command, target: &target::Target) -> Exit {
+fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
     match command {
-        Command::Boot(args) => boot::run(&args),
-        Command::Plan(args) => plan::run(&args),
-        Command::Initrd(args) => initrd::run(&args),
-        Command::Check(args) => check::run(&args),
-        Command::Preflight(args) => preflight::run(&args),
-        Command::Init(args) => init::run(&args),
-        Command::Join(args) => join::run(&args),
-        Command::Prompt(args) => prompt::run(&args),
-        Command::Status(args) => status::run(&args, target),
-        Command::Members(args) => members::run(&args, target),
-        Command::Reset(args) => reset::run(&args),
-        Command::Timeline(args) => timeline::run(&args),
-        Command::Upgrade(args) => upgrade::run(&args, target),
-        Command::Rollback(args) => rollback::run(&args, target),
-        Command::Release(args) => release::run(&args, target),
-        Command::Etcd(args) => etcd::run(&args, target),
-        Command::Backup(args) => backup::run(&args, target),
-        Command::Supervise(args) => crate::supervisor::run(&args),
-        Command::Render(args) => render::run(&args),
-        Command::Probe(args) => probe::run(&args),
-        Command::Node(args) => node::run(&args, target),
-        Command::Token(args) => token::run(&args, target),
-        Command::Version(args) => version::run(&args),
-        Command::Completion(args) => completion::run(&args),
-        Command::Man(args) => man::run(&args),
-        Command::Slot(args) => slot::run(&args),
-        Command::Images(args) => images::run(&args),
-        Command::Agent(args) => agent::run(&args),
-        Command::Balancer(args) => balancer::run(&args),
-        Command::Health(args) => health::run(&args),
-        Command::OsHealth(args) => os_health::run(&args),
-        Command::Kubeconfig(args) => kubeconfig::run(&args, target),
-        Command::User(args) => user::run(&args, target),
-        Command::Admin(args) => admin::run(&args, target),
-        Command::Logs(args) => logs::run(&args, target),
-        Command::SupportBundle(args) => support_bundle::run(&args, target),
+        RemoteCommand::Status(args) => status::run(&args, target),
+        RemoteCommand::Members(args) => members::run(&args, target),
+        RemoteCommand::Upgrade(args) => upgrade::run(&args, target),
+        RemoteCommand::Rollback(args) => rollback::run(&args, target),
+        RemoteCommand::Release(args) => release::run(&args, target),
+        RemoteCommand::Etcd(args) => etcd::run(&args, target),
+        RemoteCommand::Backup(args) => backup::run(&args, target),
+        RemoteCommand::Node(args) => node::run(&args, target),
+        RemoteCommand::Token(args) => token::run(&args, target),
+        RemoteCommand::Kubeconfig(args) => kubeconfig::run(&args, target),
+        RemoteCommand::User(args) => user::run(&args, target),
+        RemoteCommand::Admin(args) => admin::run(&args, target),
+        RemoteCommand::Logs(args) => logs::run(&args, target),
+        RemoteCommand::SupportBundle(args) => support_bundle::run(&args, target),
+    }
+}
+
+fn run_local_command(command: LocalCommand) -> Exit {
+    match command {
+        LocalCommand::Boot(args) => boot::run(&args),
+        LocalCommand::Plan(args) => plan::run(&args),
+        LocalCommand::Initrd(args) => initrd::run(&args),
+        LocalCommand::Check(args) => check::run(&args),
+        LocalCommand::Preflight(args) => preflight::run(&args),
+        LocalCommand::Init(args) => init::run(&args),
+        LocalCommand::Join(args) => join::run(&args),
+        LocalCommand::Prompt(args) => prompt::run(&args),
+        LocalCommand::Reset(args) => reset::run(&args),
+        LocalCommand::Timeline(args) => timeline::run(&args),
+        LocalCommand::Supervise(args) => crate::supervisor::run(&args),
+        LocalCommand::Render(args) => render::run(&args),
+        LocalCommand::Probe(args) => probe::run(&args),
+        LocalCommand::Version(args) => version::run(&args),
+        LocalCommand::Completion(args) => completion::run(&args),
+        LocalCommand::Man(args) => man::run(&args),
+        LocalCommand::Slot(args) => slot::run(&args),
+        LocalCommand::Images(args) => images::run(&args),
+        LocalCommand::Agent(args) => agent::run(&args),
+        LocalCommand::Balancer(args) => balancer::run(&args),
+        LocalCommand::Health(args) => health::run(&args),
+        LocalCommand::OsHealth(args) => os_health::run(&args),
     }
 }
 
