@@ -15,6 +15,7 @@ pub mod facts;
 pub mod health;
 pub mod hex;
 pub mod kubernetes;
+pub mod newer_data;
 pub mod node_removal;
 pub mod older_var;
 pub mod paths;

@@ -77,7 +77,7 @@ pub fn read_cluster_record(bytes: &[u8], new_seed: &Seed) -> Result<ClusterRecor
     let Ok(OlderClusterRecord { format, id, founded, founding_key, identity_key, certificate }) =
         serde_json::from_slice(bytes)
     else {
-        return ClusterRecord::parse(bytes);
+        return Ok(ClusterRecord::parse(bytes)?);
     };
     let decode = |text: &str| STANDARD.decode(text).map_err(|error| error.to_string());
     let signed = format!("kubeboot founding 1\n{id}\n{founded}\n{identity_key}\n");
@@ -88,7 +88,7 @@ pub fn read_cluster_record(bytes: &[u8], new_seed: &Seed) -> Result<ClusterRecor
     let (bootstrap_key, signature) = (STANDARD.encode(key.public_key()), String::new());
     let mut record = ClusterRecord { format, id, bootstrapped_at: founded, bootstrap_key, identity_key, signature };
     record.set_signature(&key.sign(&record.signed_bytes()));
-    ClusterRecord::parse(record.to_json().as_bytes())
+    Ok(ClusterRecord::parse(record.to_json().as_bytes())?)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use model::cluster_records::objects::KIND_LABEL;
+use model::newer_data::ReadError;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::objects::{
     ADMIN_KIND, AdminObject, UserObject, format_admin_object_name, format_user_object_name,
@@ -104,7 +105,7 @@ impl AccountStore {
         self.list_objects(USER_KIND, UserObject::from_config_map)
     }
 
-    fn list_objects<T>(&self, kind: &str, parse: impl Fn(&Value) -> Result<T, String>) -> Result<Vec<T>, HostError> {
+    fn list_objects<T>(&self, kind: &str, parse: impl Fn(&Value) -> Result<T, ReadError>) -> Result<Vec<T>, HostError> {
         let ApiResponse::List(list) =
             self.config_maps.send_request(&ApiRequest::ListByLabel(KIND_LABEL, kind.to_owned()))?
         else {
@@ -112,9 +113,16 @@ impl AccountStore {
         };
         let parse_or_report = |object: &Value| {
             let fix = "delete it; if it recorded an admin as removed, remove that admin again, by the whole key";
-            parse(object).inspect_err(|reason| warn!("{reason}. It is ignored. Fix: {fix}")).ok()
+            match parse(object) {
+                Err(ReadError::Damaged(reason)) => {
+                    warn!("{reason}. It is ignored. Fix: {fix}");
+                    None
+                }
+                // An unknown state may take access away, so no list is given without it.
+                result => Some(result.map_err(HostError::unexpected)),
+            }
         };
-        Ok(list.iter().filter_map(parse_or_report).collect())
+        list.iter().filter_map(parse_or_report).collect()
     }
 
     /// Returns the user with this name.

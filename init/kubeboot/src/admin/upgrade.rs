@@ -11,6 +11,7 @@ use model::cluster_upgrade::report::ClusterNode;
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::exit::Exit;
 use model::health::HealthCheckResult;
+use model::newer_data::ReadError;
 use model::release::{ReleaseKeys, ReleaseReadError};
 use model::slots::{SlotState, StagedFileState};
 use model::upgrade::plan::{UpgradeFacts, plan_upgrade};
@@ -155,13 +156,15 @@ fn gather_facts(root: &SystemRoot, this_node: &ThisNode, admin_time: UnixSeconds
         this_node.is_control_plane().then(|| etcd::check_other_control_planes(root, this_node).err()).flatten();
     // A machine can be upgraded without its cluster.
     let api = this_node.api_client(root).ok();
-    let object = api.as_ref().and_then(|api| store::read_object(api).ok());
+    let object = api.as_ref().and_then(|api| api.get_optional(model::cluster_upgrade::object::PATH).ok());
+    let object = object.map(|object| UpgradeObject::from_config_map(&object.unwrap_or_default()));
     let api = api.filter(|_| object.is_some() && !this_node.is_control_plane());
     let control_planes = api.and_then(|api| store::list_nodes(&api, CONTROL_PLANE_LABEL).ok()).unwrap_or_default();
     Ok(UpgradeFacts {
         etcd_problem: problem.map(|error| error.to_string()),
-        oldest_api_server: control_planes.into_iter().map(|node| Some(node.report?.effective_version)).min().flatten(),
-        cluster_upgrade: object.unwrap_or_default().state.find_running_rollout().map(Rollout::version),
+        oldest_api_server: control_planes.iter().map(ClusterNode::find_effective_version).min().flatten(),
+        cluster_upgrade: object.iter().flatten().find_map(|it| it.state.find_running_rollout()).map(Rollout::version),
+        newer_cluster_state: object.and_then(Result::err).and_then(ReadError::into_newer),
         ..requests::gather_facts(root, this_node, admin_time)?
     })
 }

@@ -284,6 +284,9 @@ impl<'a> Agent<'a> {
         for object in &changes.removed {
             info!("removed {object}, which no add-on needs any more");
         }
+        for line in addons::describe_newer_addons(&changes.newer) {
+            info!("{line}");
+        }
         let names: Vec<&str> = desired.iter().map(|addon| addon.name).collect();
         let seconds = (clock::monotonic() - start).as_secs_f64();
         let step = format!("add-ons {} ({} objects)", names.join(", "), changes.applied_count);

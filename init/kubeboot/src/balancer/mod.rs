@@ -224,7 +224,7 @@ impl BalancerRuntime {
             self.state.lock().tls_config = tls_config.ok();
         }
         if let Some(contents) = self.endpoints_file.read_if_changed() {
-            match contents.map_err(|error| error.to_string()).and_then(|contents| ApiEndpoints::parse(&contents)) {
+            match contents.map_err(|error| error.to_string()).and_then(|contents| Ok(ApiEndpoints::parse(&contents)?)) {
                 Ok(list) => self.state.lock().balancer.set_servers(now, &list.servers),
                 Err(reason) => info!("the list of API servers can't be read: {reason}; the old list stays in use"),
             }

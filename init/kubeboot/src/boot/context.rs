@@ -6,6 +6,7 @@ use model::console_text::{self, ErrorReport};
 use model::exit::Exit;
 use model::facts::{self, Facts, NodeAddress};
 use model::kubernetes::RenderContext;
+use model::newer_data::ReadError;
 use model::plan::joined_node_spec::RenewalScope;
 use model::plan::record::NodeIdentity;
 use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, PlanStep, StateError};
@@ -108,8 +109,10 @@ pub fn load_effective_config(
             .for_each(|warning| reporter.print(|colors| console_text::format_warning(warning, colors)));
         return Ok(EffectiveConfig::for_new_machine(current));
     };
-    let pinned = PinnedSettings::parse(&String::from_utf8_lossy(&text))
-        .map_err(|reason| build_damaged_settings_error(&reason))?;
+    let pinned = PinnedSettings::parse(&String::from_utf8_lossy(&text)).map_err(|error| match error {
+        ReadError::Newer(newer) => CommandError::damaged(&StateError::Newer(newer)),
+        ReadError::Damaged(reason) => build_damaged_settings_error(&reason),
+    })?;
     // The sources can't change pinned settings, so an error in them stops nothing.
     let mut settings = match current {
         Ok(current) => {

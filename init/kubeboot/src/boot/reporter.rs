@@ -40,6 +40,7 @@ impl CommandError {
             StateError::ClockBehind { .. } => {
                 (Exit::Preflight, "This machine's clock is behind its cluster's certificates")
             }
+            StateError::Newer(_) => (Exit::Failure, "This node waits for a newer kubeboot"),
             _ => (Exit::Damaged, "Something that this node needs is damaged"),
         };
         CommandError {

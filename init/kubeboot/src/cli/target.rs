@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use model::exit::Exit;
+use model::newer_data::{ReadError, parse_json};
 use model::paths;
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
@@ -28,6 +29,8 @@ use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files};
 
+/// The state in the error about an answer that arrived, and can't be read.
+pub(super) const UNREADABLE_ANSWER_STATE: &str = "It may have been done.";
 /// The variable that names the node to ask, if `--node` does not.
 const NODE_VARIABLE: &str = "KUBEBOOT_NODE";
 /// The variable that names the ssh key, if `--identity` does not.
@@ -258,11 +261,14 @@ impl Connection {
     pub fn call<T: DeserializeOwned>(self, request: &AdminRequest) -> Result<T, CommandError> {
         let mut answer = Vec::new();
         self.stream(request, &mut answer)?;
-        serde_json::from_slice(&answer).map_err(|error| {
-            let reason = format!("the answer can't be read: {error}");
+        parse_json("the answer", &answer, 1).map_err(|error| {
+            let reason = match error {
+                ReadError::Newer(newer) => newer.to_string(),
+                ReadError::Damaged(reason) => format!("the answer can't be read: {reason}"),
+            };
             let fix = "use the kubeboot of the node's release. The list commands show what was done.";
             RequestError::new(Exit::Failure, request.failure_summary(), reason, fix)
-                .with_state("It may have been done.")
+                .with_state(UNREADABLE_ANSWER_STATE)
                 .into()
         })
     }

@@ -25,6 +25,8 @@ pub struct AddOnChanges {
     pub applied_count: usize,
     /// Deleted objects, as `KIND NAME`.
     pub removed: Vec<String>,
+    /// The add-ons of a newer kubeboot, which were left alone.
+    pub newer: Vec<String>,
 }
 
 /// Applies the add-ons, and deletes objects that earlier add-ons left.
@@ -34,11 +36,19 @@ pub struct AddOnChanges {
 /// from there.
 pub fn apply_addons(api: &ApiClient, wanted: &[AddOn]) -> Result<AddOnChanges, ApiError> {
     let desired = inventory::list_objects(wanted);
-    let recorded = inventory::parse_config_map(api.get_optional(inventory::PATH)?.as_ref());
-    let mut changes = AddOnChanges::default();
+    let config_map = api.get_optional(inventory::PATH)?;
+    let newer = inventory::find_newer_entries(config_map.as_ref(), &desired);
+    let mut recorded = inventory::parse_config_map(config_map.as_ref());
+    recorded.retain(|name, _| !newer.contains_key(name));
+    let save = |objects| {
+        let mut config_map = inventory::build_config_map(objects);
+        newer.iter().for_each(|(name, entry)| config_map["data"][name] = entry.clone());
+        api.apply(&config_map)
+    };
+    let mut changes = AddOnChanges { newer: newer.keys().cloned().collect(), ..AddOnChanges::default() };
     let combined = inventory::merge_inventories(&recorded, &desired);
     if combined != recorded {
-        api.apply(&inventory::build_config_map(&combined))?;
+        save(&combined)?;
     }
     for object in wanted.iter().flat_map(inventory::label_objects) {
         // Each request has a timeout, but all of them together may take longer than the watchdog allows.
@@ -61,7 +71,7 @@ pub fn apply_addons(api: &ApiClient, wanted: &[AddOn]) -> Result<AddOnChanges, A
         }
     }
     if combined != desired {
-        api.apply(&inventory::build_config_map(&desired))?;
+        save(&desired)?;
     }
     Ok(changes)
 }
@@ -253,7 +263,7 @@ mod tests {
 
     fn make_config_map_addon(names: &[&str]) -> AddOn {
         let object = |name: &&str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-        AddOn { name: "demo", objects: names.iter().map(object).collect() }
+        AddOn { name: "coredns", objects: names.iter().map(object).collect() }
     }
 
     fn make_api_resource_list() -> Value {
@@ -285,7 +295,10 @@ mod tests {
         ];
         let (address, server) = start_server(&authority, script);
         let changes = apply_addons(&create_client(&authority, &address), &[make_config_map_addon(&["kept"])]).unwrap();
-        assert_eq!(changes, AddOnChanges { applied_count: 1, removed: vec!["ConfigMap gone".into()] });
+        assert_eq!(
+            changes,
+            AddOnChanges { applied_count: 1, removed: vec!["ConfigMap gone".into()], newer: Vec::new() }
+        );
         let inventory_path = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
         assert_eq!(
             extract_methods_and_paths(server.join().unwrap()),
@@ -313,6 +326,21 @@ mod tests {
         let (address, server) = start_server(&authority, script);
         assert_eq!(apply_addons(&create_client(&authority, &address), &[]).unwrap(), AddOnChanges::default());
         assert!(!server.join().unwrap().iter().any(|request| request.starts_with("DELETE")));
+    }
+
+    #[test]
+    fn addon_of_a_newer_kubeboot_keeps_its_objects_and_its_entry() {
+        let authority = create_authority();
+        let newer = AddOn { name: "metrics", ..make_config_map_addon(&["theirs"]) };
+        let mut recorded = inventory::build_config_map(&inventory::list_objects(&[newer]));
+        recorded["data"]["storage"] = json!("another-form");
+        let script = vec![(200, recorded), (200, make_api_resource_list()), (200, json!({})), (200, json!({}))];
+        let (address, server) = start_server(&authority, script);
+        let changes = apply_addons(&create_client(&authority, &address), &[make_config_map_addon(&["own"])]).unwrap();
+        assert_eq!(changes.newer, ["metrics", "storage"]);
+        let requests = server.join().unwrap();
+        assert!(["theirs", "another-form", "own"].iter().all(|part| requests[2].contains(part)), "{requests:?}");
+        assert_eq!(extract_methods_and_paths(requests)[3..], ["PATCH /api/v1/namespaces/default/configmaps/own"]);
     }
 
     #[test]

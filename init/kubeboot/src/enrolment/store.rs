@@ -202,8 +202,9 @@ impl EnrolmentStore {
         let object = self.find_object(&objects::format_token_object_name(id))?;
         Ok(object.and_then(|object| match TokenObject::from_json(&object) {
             Ok(token) => Some(token),
-            Err(reason) => {
-                warn!("{reason}. It admits nobody. Fix: delete it, and create a new token");
+            Err(error) => {
+                let add_fix = |reason| format!("{reason}. It admits nobody. Fix: delete it, and create a new token");
+                warn!("{}", error.describe_damage(add_fix));
                 None
             }
         }))
@@ -217,7 +218,7 @@ impl EnrolmentStore {
         let tokens = self.list_by_label(objects::KIND_LABEL, objects::TOKEN_KIND)?;
         Ok(tokens
             .iter()
-            .filter_map(|object| TokenObject::from_json(object).map_err(|reason| damaged.push(reason)).ok())
+            .filter_map(|object| TokenObject::from_json(object).map_err(|reason| damaged.push(reason.to_string())).ok())
             .collect())
     }
 
@@ -229,7 +230,7 @@ impl EnrolmentStore {
         let nodes = self.list_by_label(objects::KIND_LABEL, objects::NODE_KIND)?;
         Ok(nodes
             .iter()
-            .filter_map(|object| NodeObject::from_json(object).map_err(|reason| damaged.push(reason)).ok())
+            .filter_map(|object| NodeObject::from_json(object).map_err(|reason| damaged.push(reason.to_string())).ok())
             .collect())
     }
 

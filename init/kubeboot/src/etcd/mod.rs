@@ -17,6 +17,7 @@ use model::console_text::ErrorReport;
 use model::etcd::peers::EtcdPeers;
 use model::etcd::{self, CLIENT_PORT, EtcdRequest, Member, MemberState, Membership, PEER_PORT};
 use model::kubernetes::format_endpoint;
+use model::newer_data::ReadError;
 use model::paths;
 use model::plan::record::{ApiEndpoints, NodeIdentity};
 use serde_json::Value;
@@ -209,8 +210,12 @@ pub fn read_api_servers(root: &SystemRoot) -> Vec<SocketAddr> {
 /// Saves the addresses of the API servers. Returns whether they changed.
 ///
 /// # Errors
-/// The file can't be written.
+/// The file can't be written, or a newer kubeboot wrote it.
 pub fn save_endpoints(root: &SystemRoot, record: &ApiEndpoints) -> Result<bool, HostError> {
+    let before = files::read_optional(&root.path(paths::API_ENDPOINTS)).ok().flatten().unwrap_or_default();
+    if let Err(error @ ReadError::Newer(_)) = ApiEndpoints::parse(&before) {
+        return Err(HostError::unexpected(error));
+    }
     files::write_if_changed(&root.path(paths::API_ENDPOINTS), record.to_json().as_bytes(), 0o644)
         .context(format!("write {}", paths::API_ENDPOINTS))
         .advise("The old file is unchanged")

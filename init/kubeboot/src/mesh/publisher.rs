@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use model::cluster_records::objects;
+use model::newer_data::ReadError;
 use model::plan::record::ApiEndpoints;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::objects::{ADMIN_KIND, AdminObject};
@@ -48,7 +49,7 @@ impl RecordPublisher {
     ) -> Result<(), HostError> {
         let record_changes = handle.status().record_changes;
         self.settled_at = None;
-        let (removed, admins) = (list_removed_nodes(objects)?, Some(collect_admin_keys(settings_keys, objects)?));
+        let (removed, admins) = (list_removed_nodes(objects)?, collect_admin_keys(settings_keys, objects)?);
         let is_sent = handle.send_command(MeshCommand::Publish(ClusterFacts {
             endpoints: servers.cloned(),
             removed_nodes: removed.clone(),
@@ -103,20 +104,27 @@ impl RecordPublisher {
     }
 }
 
-/// Collects the admins' keys from the cluster and the settings. Damaged objects are skipped, as elsewhere.
-fn collect_admin_keys(settings_keys: &[String], objects: &dyn ConfigMapApi) -> Result<PublishedAdminKeys, HostError> {
+/// Collects the admins' keys from the cluster and the settings. Damaged objects are skipped, as elsewhere. Returns
+/// none if a newer kubeboot wrote one of them: the lists are then left to the control planes that understand it.
+fn collect_admin_keys(
+    settings_keys: &[String],
+    objects: &dyn ConfigMapApi,
+) -> Result<Option<PublishedAdminKeys>, HostError> {
     let ApiResponse::List(list) =
         objects.send_request(&ApiRequest::ListByLabel(objects::KIND_LABEL, ADMIN_KIND.to_owned()))?
     else {
         return Err(HostError::unexpected("list the cluster's admins: the API returned an unexpected response"));
     };
-    let recorded: Vec<AdminObject> =
-        list.iter().filter_map(|object| AdminObject::from_config_map(object).ok()).collect();
+    let parsed: Vec<_> = list.iter().map(AdminObject::from_config_map).collect();
+    if parsed.iter().any(|admin| matches!(admin, Err(ReadError::Newer(_)))) {
+        return Ok(None);
+    }
+    let recorded: Vec<AdminObject> = parsed.into_iter().flatten().collect();
     let keys = settings_keys.iter().filter_map(|line| AdminKeyLine::parse(line).ok()).map(|line| line.key);
-    Ok(PublishedAdminKeys {
+    Ok(Some(PublishedAdminKeys {
         from_cluster: AdminKeySet::from_cluster(&recorded),
         from_settings: AdminKeySet::from_settings(keys, &recorded),
-    })
+    }))
 }
 
 /// Lists the node keys that were removed from the cluster. Objects whose name does not have kubeboot's format are

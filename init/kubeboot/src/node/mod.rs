@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use model::etcd::Membership;
 use model::health::ExpectedState;
 use model::kubernetes::{self, kubeconfig, static_pods};
+use model::newer_data::{ReadError, parse_json};
 use model::paths;
 use model::plan::record::{ClusterRecord, NodeIdentity};
 use model::settings::pinned::PinnedSettings;
@@ -55,7 +56,7 @@ impl ThisNode {
     pub fn load(root: &SystemRoot) -> Result<Self, HostError> {
         let pinned =
             PinnedSettings::parse(&String::from_utf8_lossy(&read_required_file(root, paths::PINNED_SETTINGS)?))
-                .map_err(|reason| describe_damage(paths::PINNED_SETTINGS, &reason))?;
+                .map_err(|error| describe_error(paths::PINNED_SETTINGS, error))?;
         let settings = match files::exists(&root.path(paths::EFFECTIVE_SETTINGS)) {
             true => read_json(root, paths::EFFECTIVE_SETTINGS)?,
             false => pinned.settings.clone(),
@@ -64,9 +65,9 @@ impl ThisNode {
             pinned,
             settings,
             node: NodeIdentity::parse(&read_required_file(root, paths::NODE_IDENTITY)?)
-                .map_err(|reason| describe_damage(paths::NODE_IDENTITY, &reason))?,
+                .map_err(|error| describe_error(paths::NODE_IDENTITY, error))?,
             cluster: ClusterRecord::parse(&read_required_file(root, paths::CLUSTER_RECORD)?)
-                .map_err(|reason| describe_damage(paths::CLUSTER_RECORD, &reason))?,
+                .map_err(|error| describe_error(paths::CLUSTER_RECORD, error))?,
             etcd_membership: read_membership(root)?,
             release: read_active_release(root)?,
         })
@@ -128,8 +129,11 @@ pub fn find_damaged_record(root: &SystemRoot) -> Option<String> {
     let is_node = files::exists(&root.path(paths::PINNED_SETTINGS));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let check_record =
-        |path: &str, parse: &dyn Fn(&[u8]) -> Result<(), String>| match files::read_optional(&root.path(path)) {
-            Ok(Some(bytes)) => parse(&bytes).err().map(|reason| describe_damage(path, &reason).to_string()),
+        |path: &str, parse: &dyn Fn(&[u8]) -> Result<(), ReadError>| match files::read_optional(&root.path(path)) {
+            Ok(Some(bytes)) => match parse(&bytes) {
+                Err(ReadError::Damaged(reason)) => Some(describe_damage(path, &reason).to_string()),
+                Ok(()) | Err(ReadError::Newer(_)) => None,
+            },
             Ok(None) if is_node => {
                 Some(describe_damage(path, "it is missing, and this machine was set up as a node").to_string())
             }
@@ -160,12 +164,11 @@ pub fn read_membership(root: &SystemRoot) -> Result<Option<Membership>, HostErro
     bytes
         .map(|bytes| Membership::parse(&bytes))
         .transpose()
-        .map_err(HostError::unexpected)
-        .context(format!("{} is damaged", paths::ETCD_MEMBERSHIP))
+        .map_err(|error| describe_error(paths::ETCD_MEMBERSHIP, error))
 }
 
 fn read_json<T: DeserializeOwned>(root: &SystemRoot, path: &str) -> Result<T, HostError> {
-    serde_json::from_slice(&read_required_file(root, path)?).map_err(|error| describe_damage(path, &error.to_string()))
+    parse_json(path, &read_required_file(root, path)?, 1).map_err(|error| describe_error(path, error))
 }
 
 fn read_required_file(root: &SystemRoot, path: &str) -> Result<Vec<u8>, HostError> {
@@ -173,6 +176,13 @@ fn read_required_file(root: &SystemRoot, path: &str) -> Result<Vec<u8>, HostErro
         Ok(Some(bytes)) => Ok(bytes),
         Ok(None) => Err(HostError::unexpected(format!("{path} does not exist: this machine is not a node yet"))),
         Err(error) => Err(error).context(format!("can't read {path}")),
+    }
+}
+
+fn describe_error(path: &str, error: ReadError) -> HostError {
+    match error {
+        ReadError::Damaged(reason) => describe_damage(path, &reason),
+        ReadError::Newer(_) => HostError::unexpected(error),
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use model::newer_data::ReadError;
 use model::paths;
 use model::release::manifest::Digest;
-use model::slots::{self, Slot, SlotEvent, SlotTableError, Slots, TransitionError};
+use model::slots::{self, Slot, SlotEvent, Slots, TransitionError};
 use tracing::warn;
 
 use crate::sys::error::{Context, HostError};
@@ -17,11 +18,11 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn read_slots(root: &SystemRoot) -> Result<Slots, HostError> {
     let read = |path| match files::read_optional(&root.path(path)) {
         Ok(bytes) => bytes.map(|bytes| slots::parse_slots(&bytes)),
-        Err(error) => Some(Err(SlotTableError::Damaged(error.to_string()))),
+        Err(error) => Some(Err(ReadError::Damaged(format!("{} is damaged: {error}", paths::SLOTS)))),
     };
     match (read(paths::SLOTS), read(paths::SLOTS_COPY)) {
-        (Some(Err(error @ SlotTableError::NewerFormat { .. })), _) => {
-            Err(HostError::unexpected(error).advise("Fix: boot an OS image at least as new as the one before"))
+        (Some(Err(error @ ReadError::Newer(_))), _) | (None | Some(Err(_)), Some(Err(error @ ReadError::Newer(_)))) => {
+            Err(HostError::unexpected(error))
         }
         (Some(Ok(slots)), _) | (_, Some(Ok(slots))) => Ok(slots),
         (Some(Err(error)), _) | (None, Some(Err(error))) => Err(HostError::unexpected(error)

@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use model::certificates::{Sign, UnixSeconds};
 use model::cluster_records::objects::BootstrapTokens;
 use model::cluster_records::{BOOTSTRAP_WINDOW, NodeRecord};
+use model::newer_data::ReadError;
 use model::paths;
 use model::release::ReleaseVersion;
 use model::settings::{Cidr, Role};
@@ -186,7 +187,11 @@ impl EnrolmentServer {
                     self.store.create_token(record)?;
                 }
             }
-            Err(reason) => warn!("{} is damaged: {reason}. {fix}", paths::BOOTSTRAP_TOKENS),
+            Err(error @ ReadError::Newer(_)) => {
+                warn!("{error}. {fix}");
+                return Ok(());
+            }
+            Err(ReadError::Damaged(reason)) => warn!("{} is damaged: {reason}. {fix}", paths::BOOTSTRAP_TOKENS),
         }
         files::remove_file(&path).map_err(failed)
     }

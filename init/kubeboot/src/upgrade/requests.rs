@@ -105,6 +105,7 @@ pub fn gather_facts(
         snapshot_length: this_node.is_control_plane().then(|| snapshots::measure_database(root)),
         etcd_problem: None,
         cluster_upgrade: None,
+        newer_cluster_state: None,
         oldest_api_server: None,
     })
 }

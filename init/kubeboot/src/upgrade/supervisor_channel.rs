@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
+use model::newer_data::{ReadError, parse_json};
 use model::paths;
 use model::upgrade::status::{ReleaseStatus, UpgradeProgress};
 use tracing::warn;
@@ -38,9 +39,13 @@ pub fn wake_supervisor(root: &SystemRoot) {
     });
 }
 
+/// A newer supervisor that is not understood counts as busy.
 pub fn read_progress(root: &SystemRoot) -> UpgradeProgress {
     let bytes = files::read_optional(&root.path(paths::UPGRADE_PROGRESS)).ok().flatten();
-    bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    match parse_json(paths::UPGRADE_PROGRESS, &bytes.unwrap_or_default(), 1) {
+        Err(error @ ReadError::Newer(_)) => UpgradeProgress { activity: Some(error.to_string()), ..Default::default() },
+        progress => progress.unwrap_or_default(),
+    }
 }
 
 pub fn write_progress(root: &SystemRoot, progress: &UpgradeProgress) {

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::certificates::{UnixSeconds, profile};
 use crate::cluster_records::{NodeRecord, TokenOrigin, TokenRecord, shorten_token_id};
 use crate::hex::{decode_hex, encode_hex};
+use crate::newer_data::{NewerData, ReadError, parse_json};
 use crate::release::timestamp::Timestamp;
 use crate::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 
@@ -189,7 +190,7 @@ impl TokenObject {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub fn from_json(object: &Value) -> Result<Self, String> {
+    pub fn from_json(object: &Value) -> Result<Self, ReadError> {
         let data = ConfigMapData::new(object);
         let uses_left = match data.text("uses")? {
             "any" => None,
@@ -199,7 +200,7 @@ impl TokenObject {
             // The second name is in clusters that were carried over from an older kubeboot.
             "bootstrap" | "founding" => TokenOrigin::Bootstrap,
             "created" => TokenOrigin::Created { by: data.text("by")?.to_owned() },
-            _ => return Err(data.field_error("origin")),
+            _ => return Err(data.variant_error("origin")),
         };
         let expires_at = data.time("expires")?;
         let record = TokenRecord { role: data.role()?, public_key: data.public_key()?, expires_at, uses_left, origin };
@@ -261,17 +262,17 @@ impl NodeObject {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub fn from_json(object: &Value) -> Result<Self, String> {
+    pub fn from_json(object: &Value) -> Result<Self, ReadError> {
         let data = ConfigMapData::new(object);
         let name = data.text("name")?.to_owned();
         if data.object_name() != format_node_object_name(&name) {
-            return Err(data.field_error("name"));
+            return Err(data.field_error("name").into());
         }
         let address = data.text("address")?.parse().map_err(|_| data.field_error("address"))?;
         let enrolled = match data.text("state")? {
             "enrolled" => true,
             "pending" => false,
-            _ => return Err(data.field_error("state")),
+            _ => return Err(data.variant_error("state")),
         };
         let token_id = match data.text("token-id")? {
             "" => None,
@@ -308,16 +309,23 @@ impl<'a> ConfigMapData<'a> {
         format!("ConfigMap {NAMESPACE}/{} is damaged: its {field} is not what kubeboot wrote", self.object_name())
     }
 
+    /// Returns the error for a field that has none of the values that this release knows.
+    pub fn variant_error(&self, field: &str) -> ReadError {
+        let object = format!("the {field} of ConfigMap {NAMESPACE}/{}", self.object_name());
+        let newer = self.text(field).ok().and_then(|value| NewerData::from_value(&object, value));
+        newer.map_or_else(|| self.field_error(field).into(), ReadError::Newer)
+    }
+
     /// Returns a field that holds a time.
     pub fn time(&self, field: &str) -> Result<UnixSeconds, String> {
         self.text(field)?.parse().map(|time: Timestamp| time.unix()).map_err(|_| self.field_error(field))
     }
 
-    fn role(&self) -> Result<NodeRole, String> {
+    fn role(&self) -> Result<NodeRole, ReadError> {
         match self.text("role")? {
             "worker" => Ok(NodeRole::Worker),
             "control-plane" => Ok(NodeRole::ControlPlane),
-            _ => Err(self.field_error("role")),
+            _ => Err(self.variant_error("role")),
         }
     }
 
@@ -380,13 +388,13 @@ impl BootstrapTokens {
         bootstrap_key: &str,
         bootstrapped_at: UnixSeconds,
         control_planes: Option<u32>,
-    ) -> Result<[TokenRecord; 2], String> {
-        let tokens: BootstrapTokens = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    ) -> Result<[TokenRecord; 2], ReadError> {
+        let tokens: BootstrapTokens = parse_json(crate::paths::BOOTSTRAP_TOKENS, bytes, 1)?;
         if tokens.format != 1 {
-            return Err(format!("expected format 1, found {}", tokens.format));
+            return Err(ReadError::Damaged(format!("expected format 1, found {}", tokens.format)));
         }
         if tokens.bootstrap_key != bootstrap_key {
-            return Err("its tokens come from another seed than this cluster".to_owned());
+            return Err(ReadError::Damaged("its tokens come from another seed than this cluster".to_owned()));
         }
         let decode_key = |text: &str| -> Result<[u8; 32], String> {
             let bytes = STANDARD.decode(text).map_err(|error| error.to_string())?;
@@ -464,13 +472,13 @@ mod tests {
         for field in ["role", "key", "expires", "uses", "taken", "origin"] {
             let mut changed = token_object(None).to_json();
             changed["data"][field] = json!("?");
-            let reason = TokenObject::from_json(&changed).unwrap_err();
+            let reason = TokenObject::from_json(&changed).unwrap_err().to_string();
             assert!(reason.contains(field) && reason.contains("kubeboot-system/token-"), "{reason}");
         }
         for field in ["name", "role", "key", "address", "state", "token-id", "since"] {
             let mut changed = node_object("192.0.2.7").to_json();
             changed["data"][field] = json!("?");
-            assert!(NodeObject::from_json(&changed).unwrap_err().contains(field), "{field}");
+            assert!(NodeObject::from_json(&changed).unwrap_err().to_string().contains(field), "{field}");
         }
     }
 
@@ -528,7 +536,12 @@ mod tests {
         assert_eq!(control_plane.public_key, seed.join_token(NodeRole::ControlPlane).join_key().public_key());
         assert_eq!((worker.role, worker.expires_at), (NodeRole::Worker, 1_800_000_000 + crate::certificates::DAY));
         let other = STANDARD.encode(Seed::new([8; SECRET_LENGTH]).bootstrap_key().public_key());
-        assert!(BootstrapTokens::parse_records(text.as_bytes(), &other, 0, None).unwrap_err().contains("another seed"));
+        assert!(
+            BootstrapTokens::parse_records(text.as_bytes(), &other, 0, None)
+                .unwrap_err()
+                .to_string()
+                .contains("another seed")
+        );
         for length in 0..text.len() - 2 {
             assert!(BootstrapTokens::parse_records(&text.as_bytes()[..length], &key, 0, None).is_err(), "{length}");
         }

@@ -38,7 +38,7 @@ pub struct UpgradeConfig {
 /// The value is left out, because a URL may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    #[error("the upgrade setting {0:?} is unknown. Expected {keys}", keys = CONFIG_KEYS.map(|(key, _)| key).join(", "))]
+    #[error("the upgrade setting {0:?} is unknown: mistyped, or for a newer kubeboot. Expected {keys}", keys = CONFIG_KEYS.map(|(key, _)| key).join(", "))]
     UnknownKey(String),
     #[error("the upgrade setting {key} is invalid. Expected {expected}")]
     InvalidValue { key: &'static str, expected: &'static str },

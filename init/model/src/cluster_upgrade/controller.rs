@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::UpgradeConfig;
 use crate::cluster_upgrade::object::UpgradeObject;
-use crate::cluster_upgrade::order::{NodeStanding, NodeStep, choose_next_nodes};
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep, choose_next_nodes, find_newer_report};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
 use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text};
 
@@ -14,6 +14,9 @@ const MAX_HEARTBEAT_AGE: u64 = 600;
 
 /// Takes the rollout as far as the nodes' reports allow. `nodes` must have been read after `object`.
 pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: UnixSeconds) {
+    if find_newer_report(&object.state, nodes).is_some() {
+        return;
+    }
     let (config, state) = (object.parse_config(), &mut object.state);
     for (name, lease) in state.leases.clone() {
         if let Some(outcome) = collect_outcome(state, &lease, nodes.iter().find(|node| node.name == name)) {

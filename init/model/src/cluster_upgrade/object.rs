@@ -10,6 +10,8 @@ use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
 use crate::hex::encode_hex;
+use crate::newer_data::{ReadError, check_format, parse_json};
+use crate::release::manifest;
 
 pub const NAME: &str = "upgrade";
 pub const PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/upgrade";
@@ -28,14 +30,16 @@ pub struct UpgradeObject {
     pub state: UpgradeState,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("the key {STATE_KEY} of the ConfigMap {NAMESPACE}/{NAME} can't be read: {0}. Fix: remove that key")]
-pub struct DamagedStateError(#[from] serde_json::Error);
-
 impl UpgradeObject {
-    pub fn from_config_map(object: &Value) -> Result<Self, DamagedStateError> {
-        let mut data: BTreeMap<String, String> = Option::deserialize(&object["data"])?.unwrap_or_default();
-        let state = serde_json::from_str(data.remove(STATE_KEY).as_deref().unwrap_or("{}"))?;
+    pub fn from_config_map(object: &Value) -> Result<Self, ReadError> {
+        let name = format!("the key {STATE_KEY} of the ConfigMap {NAMESPACE}/{NAME}");
+        let add_fix = |reason| format!("{name} can't be read: {reason}. Fix: remove that key");
+        let data = Option::deserialize(&object["data"]).map_err(|error| add_fix(error.to_string()))?;
+        let mut data: BTreeMap<String, String> = data.unwrap_or_default();
+        let text = data.remove(STATE_KEY).unwrap_or_else(|| "{}".to_owned());
+        let manifest_format = read_plain_state(object)["rollout"]["manifest"]["format"].as_u64();
+        check_format(&name, manifest_format.unwrap_or_default(), manifest::FORMAT)?;
+        let state = parse_json(&name, text.as_bytes(), 1).map_err(|error| error.describe_damage(add_fix))?;
         Ok(UpgradeObject { metadata: object.get("metadata").cloned(), data, state })
     }
 
@@ -75,8 +79,16 @@ pub fn name_lease_label(node: &str) -> String {
 
 /// Reads only the number of a node's lease. The supervisor is as old as the OS image, and must not depend on more.
 pub fn read_lease_number(object: &Value, node: &str) -> Option<u64> {
-    let state: Value = object["data"][STATE_KEY].as_str()?.parse().ok()?;
-    state["leases"][node]["number"].as_u64()
+    read_plain_state(object)["leases"][node]["number"].as_u64()
+}
+
+/// Names a node that holds a lease, even one for a step that only a newer kubeboot knows.
+pub fn read_lease_holder(object: &Value) -> Option<String> {
+    read_plain_state(object)["leases"].as_object()?.keys().next().cloned()
+}
+
+fn read_plain_state(object: &Value) -> Value {
+    object["data"][STATE_KEY].as_str().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 /// Builds the Role and the RoleBinding by which nodes read the ConfigMap.

@@ -8,6 +8,7 @@ use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
 use crate::cluster_upgrade::report::{ClusterNode, NodeReport};
 use crate::cluster_upgrade::{Rollout, RolloutPhase, UpgradeState};
+use crate::newer_data::NewerData;
 use crate::preflight::format_size;
 use crate::release::TargetVersion;
 use crate::release::compatibility::{StagingContext, find_staging_errors};
@@ -62,6 +63,8 @@ pub enum WaitReason {
     ControlPlaneBehind(String),
     #[error("no node that is Ready has the file. If that lasts, repeat the upgrade command")]
     NoSource,
+    #[error("{0}. A control plane with that kubeboot goes on. If there is none: kubeboot upgrade override")]
+    NewerReport(NewerData),
 }
 
 impl Rollout {
@@ -99,7 +102,10 @@ impl Rollout {
 
     pub fn find_standing(&self, node: &ClusterNode) -> NodeStanding {
         let Some(report) = &node.report else {
-            return NodeStanding::PassedOver("its agent has not reported a release".to_owned());
+            let newer = node.newer_report.as_ref().map(|newer| newer.reason.to_string());
+            return NodeStanding::PassedOver(
+                newer.unwrap_or_else(|| "its agent has not reported a release".to_owned()),
+            );
         };
         let Some(step) = self.find_step(report) else { return NodeStanding::Done };
         let (is_worker, installs) = (!node.is_control_plane, step == NodeStep::Install);
@@ -158,6 +164,16 @@ impl Rollout {
     }
 }
 
+/// Finds a report that this release must understand to lead the rollout, and does not: that of a control plane or of
+/// a lease's holder. Any other worker is only passed over.
+pub(super) fn find_newer_report<'a>(state: &UpgradeState, nodes: &'a [ClusterNode]) -> Option<&'a NewerData> {
+    let is_overridden = |name| state.rollout.as_ref().is_some_and(|rollout| rollout.overridden.contains_key(name));
+    nodes
+        .iter()
+        .filter(|node| state.leases.contains_key(&node.name) || (node.is_control_plane && !is_overridden(&node.name)))
+        .find_map(|node| Some(&node.newer_report.as_ref()?.reason))
+}
+
 /// Returns the nodes that may get a lease now.
 pub fn choose_next_nodes<'a>(
     state: &UpgradeState,
@@ -168,6 +184,9 @@ pub fn choose_next_nodes<'a>(
     let Some(rollout) = state.rollout.as_ref().filter(|rollout| rollout.failure.is_none()) else {
         return Ok(Vec::new());
     };
+    if let Some(newer) = find_newer_report(state, nodes) {
+        return Err(WaitReason::NewerReport(newer.clone()));
+    }
     let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
     let mut due = rollout.list_due_nodes(nodes);
     due.retain(|(node, _)| !holds_lease(node));

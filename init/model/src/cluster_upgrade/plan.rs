@@ -87,7 +87,9 @@ pub fn plan_rollout(
     let mut refusals = check_state(rollout, object);
     refusals.extend(list_reports(nodes).filter_map(|(name, report)| check_node(rollout, name, report)));
     let silent = nodes.iter().find(|node| node.is_control_plane && node.report.is_none());
-    if silent.is_some() || !nodes.iter().any(|node| node.is_control_plane) {
+    if let Some(newer) = silent.and_then(|node| node.newer_report.as_ref()) {
+        refusals.push(refuse("version-skew", format!("{}. Fix: name that control plane with --node", newer.reason)));
+    } else if silent.is_some() || !nodes.iter().any(|node| node.is_control_plane) {
         let name = silent.map_or("a control plane", |node| &node.name);
         let reason = format!("{name} has not reported its release. Fix: wait until it has started, or remove it");
         refusals.push(refuse("version-skew", reason));

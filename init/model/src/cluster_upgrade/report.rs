@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::health::parse_node;
+use crate::newer_data::{NewerData, ReadError, parse_json};
 use crate::release::manifest::Digest;
 use crate::release::timestamp::Timestamp;
 use crate::release::{ReleaseVersion, ReleaseVersionError};
@@ -74,11 +75,16 @@ impl NodeReport {
             lease: None,
         })
     }
+}
 
-    pub fn from_node(node: &Value) -> Option<Self> {
-        let text = node["metadata"]["annotations"][REPORT_ANNOTATION].as_str();
-        serde_json::from_str(text.filter(|text| text.len() <= MAX_REPORT_LENGTH)?).ok()
-    }
+fn read_annotation(node: &Value) -> &str {
+    let text = node["metadata"]["annotations"][REPORT_ANNOTATION].as_str();
+    text.filter(|text| text.len() <= MAX_REPORT_LENGTH).unwrap_or_default()
+}
+
+/// Reads only the version that a node behaves as, which the report of a newer kubeboot has too.
+pub fn read_effective_version(node: &Value) -> Option<ReleaseVersion> {
+    read_annotation(node).parse::<Value>().ok()?["effective-version"].as_str()?.parse().ok()
 }
 
 /// What an upgrade needs of a Node.
@@ -92,6 +98,14 @@ pub struct ClusterNode {
     /// When the kubelet last wrote its status, by its own clock. It does so every five minutes.
     pub heartbeat: Option<Timestamp>,
     pub report: Option<NodeReport>,
+    /// Why there is no `report`, although the node has written one.
+    pub newer_report: Option<NewerReport>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewerReport {
+    pub reason: NewerData,
+    pub effective_version: Option<ReleaseVersion>,
 }
 
 impl ClusterNode {
@@ -99,8 +113,11 @@ impl ClusterNode {
         let is_control_plane = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane").is_some();
         let [addresses, conditions] =
             ["addresses", "conditions"].map(|key| node["status"][key].as_array().into_iter().flatten());
+        let name = node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let report = parse_json::<NodeReport>(&format!("the report of {name}"), read_annotation(node).as_bytes(), 1);
+        let newer = report.as_ref().err().cloned().and_then(ReadError::into_newer);
         ClusterNode {
-            name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+            name,
             address: addresses
                 .filter(|it| it["type"] == "InternalIP")
                 .find_map(|it| it["address"].as_str()?.parse().ok()),
@@ -110,8 +127,13 @@ impl ClusterNode {
                 .find_map(|it| it["lastHeartbeatTime"].as_str()?.parse().ok()),
             is_ready: parse_node(node).ready.is_some_and(|ready| ready.status),
             // A control plane that has no label yet must not be upgraded together with workers.
-            report: NodeReport::from_node(node).filter(|report| report.is_control_plane == is_control_plane),
+            report: report.ok().filter(|report| report.is_control_plane == is_control_plane),
+            newer_report: newer.map(|reason| NewerReport { reason, effective_version: read_effective_version(node) }),
         }
+    }
+
+    pub fn find_effective_version(&self) -> Option<ReleaseVersion> {
+        self.report.as_ref().map(|it| it.effective_version).or_else(|| self.newer_report.as_ref()?.effective_version)
     }
 
     /// Returns what the node has said about the lease with this number.

@@ -59,6 +59,7 @@ impl Cluster {
             is_ready: true,
             heartbeat: None,
             report: Some(build_report(index < 3, old)),
+            newer_report: None,
         };
         let release =
             VerifiedRelease { manifest: sample::manifest(), digest: NEW, key: sample::keys().ids()[0], length: 1 };

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::etcd::{Member, build_initial_cluster};
+use crate::newer_data::{ReadError, parse_json};
+use crate::paths;
 
 /// A membership. It is on disk before etcd starts for the first time. So a machine with etcd's data and without
 /// this record did not join: it bootstrapped the cluster, or was interrupted before it became a member.
@@ -47,10 +49,10 @@ impl Membership {
     ///
     /// # Errors
     /// What is wrong with the record.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let record: Membership = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    pub fn parse(bytes: &[u8]) -> Result<Self, ReadError> {
+        let record: Membership = parse_json(paths::ETCD_MEMBERSHIP, bytes, FORMAT)?;
         if record.format != FORMAT {
-            return Err(format!("expected format {FORMAT}, found {}", record.format));
+            return Err(ReadError::Damaged(format!("expected format {FORMAT}, found {}", record.format)));
         }
         Ok(record)
     }

@@ -3,10 +3,13 @@
 
 use std::path::Path;
 
+use crate::etcd::Membership;
+use crate::newer_data::{NewerData, ReadError};
 use crate::paths::{self, derive_temp_path};
 use crate::plan::observed_files::{ObservedEntry, ObservedFiles};
-use crate::plan::record::NodeIdentity;
+use crate::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use crate::plan::{PlanStep, file_checks};
+use crate::settings::pinned::PinnedSettings;
 
 /// A directory, its mode, and whether only kubeboot uses it. kubeboot does not change the mode of other
 /// directories.
@@ -27,6 +30,19 @@ pub fn add_temp_file_paths(files: &mut Vec<String>) {
     let temp_path = |path: &String| Some(derive_temp_path(Path::new(path)).ok()?.to_string_lossy().into_owned());
     let temp_paths: Vec<String> = files.iter().filter_map(temp_path).collect();
     files.extend(temp_paths);
+}
+
+/// Refuses the records of a newer kubeboot. A plan would take them for damaged, and replace those that it can.
+pub fn check_no_record_is_newer(observed: &ObservedFiles) -> Result<(), NewerData> {
+    let read = |path| observed.contents(path).unwrap_or_default();
+    let errors = [
+        PinnedSettings::parse(&String::from_utf8_lossy(read(paths::PINNED_SETTINGS))).err(),
+        NodeIdentity::parse(read(paths::NODE_IDENTITY)).err(),
+        ClusterRecord::parse(read(paths::CLUSTER_RECORD)).err(),
+        ApiEndpoints::parse(read(paths::API_ENDPOINTS)).err(),
+        Membership::parse(read(paths::ETCD_MEMBERSHIP)).err(),
+    ];
+    errors.into_iter().flatten().find_map(ReadError::into_newer).map_or(Ok(()), Err)
 }
 
 /// Removes files that a power cut left partly written.

@@ -146,6 +146,7 @@ pub fn plan_control_plane(
     observed: &ObservedFiles,
     now: UnixSeconds,
 ) -> Result<Vec<PlanStep>, StateError> {
+    common_steps::check_no_record_is_newer(observed)?;
     let planner = ControlPlanePlanner { spec, observed, now, is_bootstrapped: is_bootstrapped(observed) };
     let (mut steps, mut authorities) = (Vec::new(), BTreeMap::new());
     steps.extend(planner.plan_etcd()?);
@@ -281,7 +282,7 @@ impl ControlPlanePlanner<'_> {
             Err(CertificateError::Missing) if !self.is_bootstrapped => return Ok(Some(PlanStep::Cluster)),
             Err(error) => return Err(StateError::irreplaceable(paths::CLUSTER_RECORD, description, error.to_string())),
             Ok(bytes) => ClusterRecord::parse(bytes)
-                .map_err(|reason| StateError::irreplaceable(paths::CLUSTER_RECORD, description, reason))?,
+                .map_err(|reason| StateError::irreplaceable(paths::CLUSTER_RECORD, description, reason.to_string()))?,
         };
         let identity_error = match file_checks::read_ed25519_public_key(self.observed, paths::IDENTITY_KEY) {
             Ok(public) if record.has_identity_key(&public) => return Ok(None),

@@ -131,6 +131,7 @@ pub(super) fn plan_with_role_files(
     scope: RenewalScope,
     role_files: &RoleFiles<'_>,
 ) -> Result<Vec<PlanStep>, StateError> {
+    common_steps::check_no_record_is_newer(observed)?;
     let planner = JoinedNodePlanner { spec, observed, now, has_joined: has_joined(observed) };
     let mut steps = common_steps::plan_temp_file_removal(observed);
     steps.extend(common_steps::plan_directories(observed, role_files.directories));
@@ -276,7 +277,7 @@ impl JoinedNodePlanner<'_> {
     fn check_cluster_record(&self) -> Result<(), StateError> {
         let problem = match file_checks::read_contents(self.observed, paths::CLUSTER_RECORD).map(ClusterRecord::parse) {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(reason)) => reason,
+            Ok(Err(reason)) => reason.to_string(),
             Err(error) => error.to_string(),
         };
         Err(StateError::lost_node_identity(paths::CLUSTER_RECORD, "the cluster's identity", problem))

@@ -23,6 +23,7 @@ pub use observed_files::{ObservedEntry, ObservedFiles};
 use serde::Serialize;
 
 use crate::certificates::{AdminKey, CertificateAuthority, CertificateError, CertificateSpec, LeafCertificate};
+use crate::newer_data::{self, NewerData};
 use crate::paths;
 
 /// One step of a plan. Steps hold no secret: keys are generated where they are written.
@@ -244,6 +245,9 @@ pub enum StateError {
         /// The file with that cluster's identity.
         path: String,
     },
+    /// A newer kubeboot wrote one of the node's records.
+    #[error(transparent)]
+    Newer(#[from] NewerData),
     /// By this machine's clock, a certificate authority is not valid yet.
     #[error("{path} ({description}) is not valid yet by this machine's clock, which is at {now} (seconds since 1970)")]
     ClockBehind {
@@ -287,6 +291,7 @@ impl StateError {
                     "or bootstrap a new cluster after: kubeboot reset".to_owned(),
                 ]
             }
+            StateError::Newer(_) => vec![format!("{}.", newer_data::FIX)],
             StateError::ClockBehind { .. } => {
                 vec!["set the clock, or let the machine reach a time server, and restart it.".to_owned()]
             }

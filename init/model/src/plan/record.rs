@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use crate::certificates::{UnixSeconds, verification};
 use crate::hex::{decode_hex, encode_hex};
+use crate::newer_data::{ReadError, parse_json};
+use crate::paths;
 
 /// The identity of the cluster: `/var/lib/kubeboot/cluster.json`. It holds only public halves of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,18 +75,18 @@ impl ClusterRecord {
     ///
     /// # Errors
     /// The problem, as text.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let record: ClusterRecord = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    pub fn parse(bytes: &[u8]) -> Result<Self, ReadError> {
+        let record: ClusterRecord = parse_json(paths::CLUSTER_RECORD, bytes, FORMAT)?;
         if record.format != FORMAT {
-            return Err(format!("expected format {FORMAT}, found {}", record.format));
+            return Err(ReadError::Damaged(format!("expected format {FORMAT}, found {}", record.format)));
         }
         if decode_hex(&record.id).is_none() {
-            return Err("its id is not 32 hexadecimal digits".to_owned());
+            return Err(ReadError::Damaged("its id is not 32 hexadecimal digits".to_owned()));
         }
         let decode = |text: &str| STANDARD.decode(text).map_err(|error| error.to_string());
         let (key, signature) = (decode(&record.bootstrap_key)?, decode(&record.signature)?);
         if !verification::is_valid_ed25519_signature(&key, &record.signed_bytes(), &signature) {
-            return Err("its bootstrap signature does not verify".to_owned());
+            return Err(ReadError::Damaged("its bootstrap signature does not verify".to_owned()));
         }
         Ok(record)
     }
@@ -138,8 +140,8 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// The problem, as text.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        serde_json::from_slice(bytes).map_err(|error| error.to_string())
+    pub fn parse(bytes: &[u8]) -> Result<Self, ReadError> {
+        parse_json(paths::NODE_IDENTITY, bytes, FORMAT)
     }
 }
 
@@ -196,17 +198,17 @@ impl ApiEndpoints {
     ///
     /// # Errors
     /// The problem, as text: another format, no server, too many servers, or a duplicate.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let record: ApiEndpoints = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    pub fn parse(bytes: &[u8]) -> Result<Self, ReadError> {
+        let record: ApiEndpoints = parse_json(paths::API_ENDPOINTS, bytes, FORMAT)?;
         if record.format != FORMAT {
-            return Err(format!("expected format {FORMAT}, found {}", record.format));
+            return Err(ReadError::Damaged(format!("expected format {FORMAT}, found {}", record.format)));
         }
         let (count, max) = (record.servers.len(), ApiEndpoints::MAX_SERVERS);
         if count == 0 || count > max {
-            return Err(format!("expected 1 to {max} servers, found {count}"));
+            return Err(ReadError::Damaged(format!("expected 1 to {max} servers, found {count}")));
         }
         if record.servers.iter().collect::<BTreeSet<_>>().len() < count {
-            return Err("a server is listed twice".to_owned());
+            return Err(ReadError::Damaged("a server is listed twice".to_owned()));
         }
         Ok(record)
     }
@@ -238,14 +240,15 @@ mod tests {
         let changed = ClusterRecord { bootstrapped_at: record.bootstrapped_at + 1, ..record };
         assert_eq!(
             ClusterRecord::parse(changed.to_json().as_bytes()),
-            Err("its bootstrap signature does not verify".into())
+            Err(ReadError::Damaged("its bootstrap signature does not verify".into()))
         );
     }
 
     #[test]
     fn cluster_record_with_another_format_or_id_is_rejected() {
-        let find_error = |record: ClusterRecord| ClusterRecord::parse(record.to_json().as_bytes()).unwrap_err();
-        assert_eq!(find_error(ClusterRecord { format: 2, ..signed_record() }), "expected format 1, found 2");
+        let find_error =
+            |record: ClusterRecord| ClusterRecord::parse(record.to_json().as_bytes()).unwrap_err().to_string();
+        assert_eq!(find_error(ClusterRecord { format: 0, ..signed_record() }), "expected format 1, found 0");
         assert_eq!(
             find_error(ClusterRecord { id: "01".into(), ..signed_record() }),
             "its id is not 32 hexadecimal digits"
@@ -260,7 +263,7 @@ mod tests {
         assert_eq!(record.servers[1], SocketAddr::from(([10, 0, 0, 1], 6443)));
         assert_eq!(ApiEndpoints::parse(record.to_json().as_bytes()), Ok(record.clone()));
         let later = record.to_json().replace("\"format\": 1", "\"format\": 2");
-        assert_eq!(ApiEndpoints::parse(later.as_bytes()), Err("expected format 1, found 2".into()));
+        assert!(matches!(ApiEndpoints::parse(later.as_bytes()), Err(ReadError::Newer(_))));
     }
 
     #[test]
@@ -272,7 +275,7 @@ mod tests {
             ("{\"format\":1,\"servers\":[\"one:6443\"]}", "invalid socket address"),
         ];
         for (contents, expected) in cases {
-            let error = ApiEndpoints::parse(contents.as_bytes()).unwrap_err();
+            let error = ApiEndpoints::parse(contents.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(expected), "{contents}: {error}");
         }
         let server = |last_byte: usize| SocketAddr::from(([192, 0, 2, u8::try_from(last_byte).unwrap()], 6443));

@@ -6,6 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::newer_data::{ReadError, parse_json};
+use crate::paths;
 use crate::settings::{Origin, Settings, Source, ValidatedSettings, quote_input};
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
@@ -34,10 +36,10 @@ impl PinnedSettings {
     }
 
     /// Parses the file's text. The error says what is wrong with it.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let pinned: PinnedSettings = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    pub fn parse(text: &str) -> Result<Self, ReadError> {
+        let pinned: PinnedSettings = parse_json(paths::PINNED_SETTINGS, text.as_bytes(), 1)?;
         if pinned.format != 1 {
-            return Err(format!("format {}; this release reads format 1", pinned.format));
+            return Err(ReadError::Damaged(format!("format {}; this release reads format 1", pinned.format)));
         }
         // Anyone who once was root could have written the file.
         crate::settings::validate_stored_settings(&pinned.settings)
@@ -220,7 +222,7 @@ mod tests {
         let text = PinnedSettings::from_validated(&validate_values(&[])).to_json();
         assert!(
             PinnedSettings::parse(&text.replace("\"format\": 1", "\"format\": 2"))
-                .is_err_and(|e| e.contains("format 2"))
+                .is_err_and(|e| e.to_string().contains("format 2"))
         );
         assert!(PinnedSettings::parse(&text[..text.len() / 2]).is_err());
     }

@@ -5,12 +5,14 @@
 //! machine: image registries, their certificate authorities and proxies depend on where a machine is, and may contain
 //! passwords.
 //!
-//! A reader ignores keys and add-ons that it does not know, so a newer control plane may send more. A change that an
-//! older node must not ignore gets another `format`, which that node rejects.
+//! A reader ignores keys that it does not know, and keeps the names of such add-ons for its next release. So a newer
+//! control plane may send more. A change that an older node must not ignore gets another `format`, which that node
+//! rejects.
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::newer_data::{ReadError, check_format};
 use crate::settings::pinned::{PinnedSettings, SettingDifference, find_differences};
 use crate::settings::{
     ClusterSettings, Fragment, InputValue, Inputs, KubeProxyMode, NetworkSettings, Origin, Settings, Source,
@@ -84,9 +86,15 @@ pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
     if text.len() > MAX_BYTES {
         return Err(format!("expected at most {MAX_BYTES} bytes of settings, found {}", text.len()));
     }
-    let unreadable = |error: toml::de::Error| format!("expected the cluster's settings as TOML: {}", error.message());
+    let object = "the cluster's configuration";
+    let unreadable = |error: toml::de::Error| {
+        ReadError::from_message(object, error.message().to_owned())
+            .describe_damage(|reason| format!("expected the cluster's settings as TOML: {reason}"))
+    };
     let table: toml::Table = toml::from_str(text).map_err(unreadable)?;
     // The format comes first, because another one may have other keys.
+    let format = table.get("format").and_then(|format| format.as_integer()?.try_into().ok());
+    check_format(object, format.unwrap_or_default(), FORMAT as u32)?;
     match table.get("format") {
         Some(toml::Value::Integer(FORMAT)) => {}
         Some(other) => return Err(format!("the cluster's settings have format {other}; this release reads {FORMAT}")),
@@ -95,7 +103,7 @@ pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
     let Document { addons, cluster, network, proxy, .. } = table.try_into().map_err(unreadable)?;
     validate_inputs(build_inputs(&cluster, &network))
         .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-    let addons = addons.into_iter().filter(|name| syntax::is_addon(name)).collect();
+    let addons = addons.into_iter().filter(|name| syntax::is_dns_name(name)).collect();
     Ok(SharedSettings { cluster, network, proxy_mode: proxy.mode, addons })
 }
 
@@ -171,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_and_addons_are_ignored() {
+    fn unknown_keys_are_ignored_and_unknown_addons_are_kept() {
         let text = render_toml(&Settings::default());
         let newer =
             text.replace("[network]", "[network]\njumbo = true").replace("[\"coredns\"]", "[\"coredns\", \"metrics\"]");
         assert_eq!(
             parse_valid(&format!("colour = \"blue\"\n{newer}\n[storage]\nclass = \"fast\"\n")),
-            parse_valid(&text)
+            SharedSettings { addons: vec!["coredns".into(), "metrics".into()], ..parse_valid(&text) }
         );
     }
 
@@ -186,7 +194,8 @@ mod tests {
         let good = render_toml(&Settings::default());
         let cases = [
             (String::new(), "do not say their format"),
-            ("format = 2".to_owned(), "have format 2; this release reads 1"),
+            ("format = 0".to_owned(), "have format 0; this release reads 1"),
+            ("format = 2".to_owned(), "newer kubeboot: this one does not know format 2"),
             ("format = 1".to_owned(), "missing field"),
             ("format = [".to_owned(), "as TOML"),
             (good.replace("10.244.0.0/16", "10.96.0.0/16"), "does not overlap"),

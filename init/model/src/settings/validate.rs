@@ -124,7 +124,10 @@ pub fn validate_stored_settings(settings: &Settings) -> Result<(), Vec<SettingEr
         serde_json::Value::Array(_) => vec![String::new()],
         other => vec![text(other)],
     };
-    let values = crate::settings::pinned::flatten_settings(settings).into_iter().filter(|(_, value)| !value.is_null());
+    // The add-ons of a newer kubeboot have only names here.
+    let mut settings = settings.clone();
+    settings.addons.retain(|name| !syntax::is_dns_name(name));
+    let values = crate::settings::pinned::flatten_settings(&settings).into_iter().filter(|(_, value)| !value.is_null());
     let values = values.filter_map(|(name, value)| {
         // ssh keys and certificates are only data wherever they are used.
         let key = keys::find_key(&name).filter(|key| key.value_type != ValueType::Lines)?;

@@ -80,14 +80,14 @@ impl From<ReleaseLocation> for String {
 }
 
 impl TryFrom<String> for ReleaseLocation {
-    type Error = String;
+    type Error = serde::de::value::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, Self::Error> {
         match text.as_str() {
             "A" => Ok(ReleaseLocation::Slot(Slot::A)),
             "B" => Ok(ReleaseLocation::Slot(Slot::B)),
             "factory" => Ok(ReleaseLocation::Factory),
-            _ => Err(format!("expected A, B or factory, found {text:?}")),
+            _ => Err(serde::de::Error::unknown_variant(&text, &["A", "B", "factory"])),
         }
     }
 }

@@ -15,7 +15,7 @@ use std::fmt;
 pub use active_release::{ActiveRelease, CheckedBy, SkippedRelease};
 pub use choice::{list_boot_candidates, list_committed_releases};
 use serde::{Deserialize, Serialize};
-pub use store::{SlotTableError, TABLE_FORMAT, parse_slots, serialize_slots};
+pub use store::{TABLE_FORMAT, parse_slots, serialize_slots};
 pub use transition::{MAX_INTERRUPTIONS, SlotEvent, TRANSITIONS, Transition, TransitionError};
 pub use unusable::{StagedFileState, UnusableReleaseError};
 

@@ -4,12 +4,12 @@
 //! The image's kubeboot and those of later releases share the file. A release may add fields, which older readers
 //! keep. Any other change, such as a new state, raises [`TABLE_FORMAT`] and needs an OS image of a higher level.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::hex::encode_hex;
+use crate::newer_data::{NewerData, ReadError, parse_json};
+use crate::paths::SLOTS;
 use crate::slots::Slots;
 
 /// The format that this version writes.
@@ -22,55 +22,29 @@ struct TableFile {
     table: serde_json::Value,
 }
 
-/// Why the slot table can't be used.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SlotTableError {
-    /// The file is half-written, corrupted, or not a slot table at all. Contains the reason.
-    Damaged(String),
-    /// A later version wrote the file. As far as this version can tell, it is intact.
-    NewerFormat {
-        /// Its format.
-        format: u32,
-    },
-}
-
-impl fmt::Display for SlotTableError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = crate::paths::SLOTS;
-        match self {
-            SlotTableError::Damaged(reason) => write!(f, "{path} is damaged: {reason}"),
-            SlotTableError::NewerFormat { format } => {
-                write!(f, "{path} was written by a later kubeboot: expected format {TABLE_FORMAT}, found {format}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for SlotTableError {}
-
 /// Parses the file's bytes.
 ///
 /// # Errors
-/// [`SlotTableError`]: the bytes are not JSON of this structure, the format is later, or the checksum is wrong.
-pub fn parse_slots(bytes: &[u8]) -> Result<Slots, SlotTableError> {
-    #[derive(Deserialize)]
-    struct OnlyFormat {
-        format: u32,
-    }
-    let malformed =
-        |error| SlotTableError::Damaged(format!("expected a slot table of format {TABLE_FORMAT}, found {error}"));
-    let OnlyFormat { format } = serde_json::from_slice(bytes).map_err(malformed)?;
-    if format > TABLE_FORMAT {
-        return Err(SlotTableError::NewerFormat { format });
-    }
-    let file: TableFile = serde_json::from_slice(bytes).map_err(malformed)?;
-    let slots = Slots::deserialize(&file.table).map_err(malformed)?;
-    // Format 1 hashed the fields in the order of their declaration.
-    let expected = if format == 1 { compute_checksum(&slots) } else { compute_checksum(&file.table) };
+/// The bytes are not JSON of this structure, the checksum is wrong, or a newer kubeboot wrote them.
+pub fn parse_slots(bytes: &[u8]) -> Result<Slots, ReadError> {
+    let damaged = |reason: String| format!("{SLOTS} is damaged: {reason}");
+    let malformed = |error: String| damaged(format!("expected a slot table of format {TABLE_FORMAT}, found {error}"));
+    let file: TableFile = parse_json(SLOTS, bytes, TABLE_FORMAT).map_err(|error| error.describe_damage(malformed))?;
+    let slots = Slots::deserialize(&file.table);
+    let expected = match &slots {
+        // Format 1 hashed the fields in the order of their declaration.
+        Ok(slots) if file.format == 1 => compute_checksum(slots),
+        Err(error) if file.format == 1 => return Err(malformed(error.to_string()).into()),
+        _ => compute_checksum(&file.table),
+    };
     if file.sha256 != expected {
-        return Err(SlotTableError::Damaged(format!("expected the checksum {expected}, found {}", file.sha256)));
+        return Err(damaged(format!("expected the checksum {expected}, found {}", file.sha256)).into());
     }
-    Ok(slots)
+    // The checksum proves that these are the bytes that a kubeboot wrote.
+    slots.map_err(|error| match ReadError::from_message(SLOTS, error.to_string()) {
+        ReadError::Damaged(reason) => ReadError::Newer(NewerData::new(SLOTS, format!("a part of it ({reason})"))),
+        newer @ ReadError::Newer(_) => newer,
+    })
 }
 
 /// Returns the file's bytes, as JSON that people can read.

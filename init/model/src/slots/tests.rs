@@ -137,7 +137,7 @@ fn damaged_or_newer_slot_table_is_rejected() {
     let edited = text.replace("\"trial\"", "\"committed\"");
     assert!(parse_slots(edited.as_bytes()).unwrap_err().to_string().contains("expected the checksum"));
     let later = text.replace("\"format\": 2", "\"format\": 3");
-    assert_eq!(parse_slots(later.as_bytes()), Err(SlotTableError::NewerFormat { format: 3 }));
+    assert!(parse_slots(later.as_bytes()).unwrap_err().to_string().contains("does not know format 3"));
     assert!((0..text.len() - 1).all(|length| parse_slots(&text.as_bytes()[..length]).is_err()));
 }
 

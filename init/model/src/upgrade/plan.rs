@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::newer_data::NewerData;
 use crate::preflight::format_size;
 use crate::release::compatibility::StagingContext;
 use crate::release::manifest::Digest;
@@ -23,6 +24,8 @@ pub struct UpgradeFacts {
     pub os_image: RunningOsImage,
     /// What the cluster is being upgraded to.
     pub cluster_upgrade: Option<TargetVersion>,
+    /// Why this release can't tell whether the cluster upgrades.
+    pub newer_cluster_state: Option<NewerData>,
     /// On a worker: the oldest version that a control plane behaves as.
     pub oldest_api_server: Option<ReleaseVersion>,
     pub staging: StagingContext,
@@ -176,6 +179,7 @@ mod tests {
                 has_boot_loader: true,
             },
             cluster_upgrade: None,
+            newer_cluster_state: None,
             oldest_api_server: None,
             slots: Slots::default(),
             active: crate::facts::sample::active_release(),
@@ -232,6 +236,9 @@ mod tests {
             ("downgrade", true, |release, _| release.manifest.version.build = 1),
             ("etcd-health", true, |_, facts| facts.etcd_problem = Some("cp-2 does not answer".into())),
         ];
+        let newer = |_: &mut _, facts: &mut UpgradeFacts| facts.newer_cluster_state = NewerData::from_value("it", "x");
+        assert!(plan_after(newer, false).refusals[0].reason.contains("newer kubeboot"));
+        assert_eq!(plan_after(newer, true).refusals, []);
         let mut text = plan_after(|_, _| {}, false).render();
         assert_eq!(plan_after(|_, _| {}, false).refusals, []);
         for (rule, is_waivable, change) in cases {

@@ -136,6 +136,9 @@ pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFac
     let cluster = facts.cluster_upgrade.map(|version| {
         ("cluster-upgrade", format!("the cluster's upgrade to {version} has not ended"), "see kubeboot upgrade status")
     });
-    let broken = [verdict, downgrade, etcd, cluster].into_iter().flatten();
+    let newer = facts.newer_cluster_state.as_ref().map(|newer| {
+        ("cluster-upgrade", newer.to_string(), "see kubeboot upgrade status on a node with that kubeboot")
+    });
+    let broken = [verdict, downgrade, etcd, cluster.or(newer)].into_iter().flatten();
     broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force"))).collect()
 }

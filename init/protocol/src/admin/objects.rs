@@ -7,6 +7,7 @@ use model::cluster_records::objects::{
     ConfigMapData, KIND_LABEL, NAMESPACE, format_time, read_resource_version, set_resource_version,
 };
 use model::hex::encode_hex;
+use model::newer_data::ReadError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -80,16 +81,16 @@ impl AdminObject {
     ///
     /// # Errors
     /// A message for people that names the damaged field.
-    pub fn from_config_map(object: &Value) -> Result<Self, String> {
+    pub fn from_config_map(object: &Value) -> Result<Self, ReadError> {
         let data = ConfigMapData::new(object);
         let key_line = AdminKeyLine::parse(data.text("key")?).map_err(|_| data.field_error("key"))?;
         if data.object_name() != format_admin_object_name(&key_line.key) {
-            return Err(data.field_error("key"));
+            return Err(data.field_error("key").into());
         }
         let listed = match data.text("state")? {
             "listed" => true,
             "removed" => false,
-            _ => return Err(data.field_error("state")),
+            _ => return Err(data.variant_error("state")),
         };
         let (changed_by, changed_at) = (data.text("by")?.to_owned(), data.time("since")?);
         Ok(AdminObject { key_line, listed, changed_by, changed_at, resource_version: read_resource_version(object) })
@@ -211,18 +212,18 @@ impl UserObject {
     ///
     /// # Errors
     /// A message for people that names the damaged field.
-    pub fn from_config_map(object: &Value) -> Result<Self, String> {
+    pub fn from_config_map(object: &Value) -> Result<Self, ReadError> {
         let data = ConfigMapData::new(object);
         let name = data.text("name")?.to_owned();
         if data.object_name() != format_user_object_name(&name) {
-            return Err(data.field_error("name"));
+            return Err(data.field_error("name").into());
         }
         let revoked = match data.text("state")? {
             "bound" => false,
             "revoked" => true,
-            _ => return Err(data.field_error("state")),
+            _ => return Err(data.variant_error("state")),
         };
-        let role = serde_json::from_value(json!(data.text("role")?)).map_err(|_| data.field_error("role"))?;
+        let role = serde_json::from_value(json!(data.text("role")?)).map_err(|_| data.variant_error("role"))?;
         Ok(UserObject {
             groups: serde_json::from_str(data.text("groups")?).map_err(|_| data.field_error("groups"))?,
             role,

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use model::cluster_upgrade::report::NodeReport;
+use model::cluster_upgrade::report::read_effective_version;
 use model::release::ReleaseVersion;
 use serde_json::Value;
 
@@ -48,8 +48,8 @@ pub fn list_other_control_planes(own: ReleaseVersion, own_name: &str, nodes: &Va
     let items = nodes.get("items").and_then(Value::as_array).into_iter().flatten().take(MAX_CONTROL_PLANES);
     let others = items.filter_map(|node| {
         let name = node.pointer("/metadata/name")?.as_str()?;
-        let release = match NodeReport::from_node(node) {
-            Some(report) => report.effective_version,
+        let release = match read_effective_version(node) {
+            Some(version) => version,
             None => parse_kubelet_version(node.pointer("/status/nodeInfo/kubeletVersion")?.as_str()?, own)?,
         };
         (name != own_name).then(|| (name.to_owned(), release))

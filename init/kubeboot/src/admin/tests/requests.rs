@@ -5,7 +5,7 @@ use model::cluster_records::NodeRecord;
 use model::kubernetes::kubeconfig;
 use model::token::{JoinToken, NodeRole};
 use protocol::admin::key_line::AdminKeyLine;
-use protocol::admin::objects::{AdminListEntry, UserListEntry};
+use protocol::admin::objects::{AdminListEntry, AdminObject, UserListEntry};
 use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, UserSpec};
 
@@ -141,6 +141,20 @@ fn admins_are_added_listed_and_removed_permanently() {
 
 /// The kubeconfig must work whichever control plane is lost later. So it also has one that joined and whose API
 /// server does not serve yet.
+/// Ignoring the record would make the key of the settings an admin's, whatever the newer state means.
+#[test]
+fn admin_in_a_state_of_a_newer_kubeboot_changes_nothing_in_the_cluster() {
+    let cluster = TestCluster::new();
+    let key_line = AdminKeyLine::parse(&public_line(ADA, "ada")).unwrap();
+    let (changed_by, resource_version) = (String::new(), None);
+    let admin = AdminObject { key_line, listed: true, changed_by, changed_at: 0, resource_version };
+    let mut object = admin.to_config_map();
+    object["data"]["state"] = json!("suspended");
+    cluster.config_maps.send_request(&ApiRequest::Create(object)).unwrap();
+    let error = cluster.request(ADA, &AdminRequest::AdminAdd { key: public_line(BOB, "bob") }).unwrap_err();
+    assert!(error.why[0].contains("written by a newer kubeboot"), "{error:?}");
+}
+
 #[test]
 fn kubeconfig_lists_every_recorded_control_plane() {
     let cluster = TestCluster::new();

@@ -8,6 +8,7 @@ use model::cluster_upgrade::view::summarize_upgrade;
 use model::exit::Exit;
 use model::health::control_planes::{self, ControlPlane};
 use model::health::{self, HealthCheckResult, network_policies};
+use model::kubernetes::addons::describe_newer_addons;
 use model::paths;
 use model::settings::NetworkBackend;
 use model::settings::description::{DescribedSetting, describe_settings};
@@ -202,6 +203,7 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         fingerprint: format_fingerprint(&compute_fingerprint(&this_node.cluster.identity_public_key())),
         server: this_node.api_server_url(),
     });
+    status.problems.extend(describe_newer_addons(&this_node.settings.addons));
     let mut is_api_silent = false;
     match HealthObserver::new(root, this_node) {
         Ok(mut observer) => {

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, print_json, print_result};
-use crate::cli::target::{RequestScope, Target};
+use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
 use crate::cli::upgrade::{Args, UpgradeAnswer, print_progress, send_release};
 use crate::sys::{clock, wait};
 
@@ -189,6 +189,7 @@ impl ControlPlanes {
             let activity = match view {
                 Ok(view) if !view.is_running => return conclude_rollout(&view, output),
                 Ok(view) => describe_activity(&view),
+                Err(error) if error.report.state == UNREADABLE_ANSWER_STATE => format!("  {}", error.report.to_line()),
                 Err(_) => "  no control plane answers".to_owned(),
             };
             if last_activity.update(&activity) {

@@ -10,6 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use model::cluster_upgrade::plan::ClusterPlan;
 use model::console_text::{ErrorReport, LastMessage};
 use model::exit::Exit;
+use model::newer_data::{ReadError, parse_json};
 use model::slots::{HistoryEntry, SlotState};
 use model::upgrade::UpgradeOptions;
 use model::upgrade::plan::UpgradePlan;
@@ -25,7 +26,7 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;
 use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
-use crate::cli::target::{RequestScope, Target};
+use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
 use crate::release::staging::{RangeReader, open_regular_file};
 use crate::sys::{clock, wait};
 
@@ -182,7 +183,7 @@ fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Res
     let bar = ProgressBar::no_length().with_style(style);
     let lines = LineSink::new(|line| {
         // A later release may send messages that this one does not know.
-        match serde_json::from_str(line) {
+        match parse_json("a part of the answer", line.as_bytes(), 1) {
             Ok(UpgradeMessage::Plan(plan)) => print_progress(args.output, &answer.plan.insert(plan).render()),
             Ok(UpgradeMessage::ClusterPlan(plan)) => {
                 print_progress(args.output, &answer.cluster_plan.insert(plan).render())
@@ -192,7 +193,8 @@ fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Res
                 bar.set_position(done);
             }
             Ok(UpgradeMessage::Requested(number)) => answer.requested = Some(number),
-            Err(_) => {}
+            Err(ReadError::Newer(newer)) => eprintln!("kubeboot: {newer}. Fix: use the kubeboot of the node's release"),
+            Err(ReadError::Damaged(_)) => {}
         }
         Ok(())
     });
@@ -277,7 +279,9 @@ pub(super) fn follow_history<T>(
                 }
                 status.progress.activity.unwrap_or_else(|| "starting".to_owned())
             }
-            Err(error) if error.exit == Exit::Failure => "the machine does not answer".to_owned(),
+            Err(error) if error.exit == Exit::Failure && error.report.state != UNREADABLE_ANSWER_STATE => {
+                "the machine does not answer".to_owned()
+            }
             Err(error) => error.report.reasons.join("; "),
         };
         if last_activity.update(&activity) {

@@ -1,6 +1,7 @@
 //! Inspects the release that is mounted at `/run/kubeboot/slot`.
 
 use model::facts::{Fact, ReleaseMount, procfs};
+use model::newer_data::parse_json;
 use model::paths;
 use model::slots::ActiveRelease;
 
@@ -51,9 +52,9 @@ pub(super) fn inspect_release_mount(root: &SystemRoot, mounts: &Result<String, S
 fn read_active_release(root: &SystemRoot) -> Option<Result<ActiveRelease, String>> {
     match read_optional_text(root, paths::ACTIVE_RELEASE) {
         Ok(text) if text.is_empty() => None,
-        Ok(text) => Some(
-            serde_json::from_str(&text).map_err(|error| format!("{} can't be parsed: {error}", paths::ACTIVE_RELEASE)),
-        ),
+        Ok(text) => Some(parse_json(paths::ACTIVE_RELEASE, text.as_bytes(), 1).map_err(|error| {
+            error.describe_damage(|reason| format!("{} can't be parsed: {reason}", paths::ACTIVE_RELEASE)).into()
+        })),
         Err(error) => Some(Err(error)),
     }
 }

@@ -70,7 +70,7 @@ pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Resul
 /// Names a node that holds the upgrade lease. Returns none without an API server, so that a broken cluster can be
 /// repaired.
 pub fn find_lease_holder(root: &SystemRoot, this_node: &ThisNode) -> Option<String> {
-    read_object(&this_node.api_client(root).ok()?).ok()?.state.leases.into_keys().next()
+    object::read_lease_holder(&this_node.api_client(root).ok()?.get_optional(object::PATH).ok()??)
 }
 
 /// Returns whether this node has lost the lease by which its upgrade began. An admin's own upgrade needs none.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::kubernetes::addons::AddOn;
+use crate::kubernetes::addons::{AddOn, is_known_addon};
 
 /// The ConfigMap's path in the API.
 pub const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
@@ -82,6 +82,14 @@ pub fn parse_config_map(config_map: Option<&Value>) -> Inventory {
         Some((name.clone(), text.as_str().and_then(|text| serde_json::from_str(text).ok())?))
     };
     data.map(|data| data.iter().filter_map(entry).collect()).unwrap_or_default()
+}
+
+/// Returns the entries of the add-ons that only a newer kubeboot has. They are written back as they are, and their
+/// objects stay.
+pub fn find_newer_entries(config_map: Option<&Value>, wanted: &Inventory) -> serde_json::Map<String, Value> {
+    let mut entries = config_map.and_then(|map| map["data"].as_object()).cloned().unwrap_or_default();
+    entries.retain(|name, _| !is_known_addon(name) && !wanted.contains_key(name));
+    entries
 }
 
 /// Builds the ConfigMap that lists `inventory`.

@@ -12,10 +12,22 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::newer_data::{NewerData, ReadError};
 use crate::settings::Settings;
 
 /// The add-ons that the setting `addons` can name.
 pub const ADDON_NAMES: [&str; 1] = [coredns::NAME];
+
+/// Whether this release has the add-on. Any other name comes from a newer kubeboot.
+pub fn is_known_addon(name: &str) -> bool {
+    name == rbac::NAME || ADDON_NAMES.contains(&name)
+}
+
+/// Says for each name that this release does not know why it neither applies nor deletes that add-on.
+pub fn describe_newer_addons<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let describe = |name| ReadError::Newer(NewerData::new("the list of add-ons", format!("the add-on {name:?}")));
+    names.into_iter().filter(|name| !is_known_addon(name)).map(|name| describe(name).to_string()).collect()
+}
 
 /// A named set of objects.
 #[derive(Debug, Clone, PartialEq)]

@@ -132,12 +132,12 @@ fn config_maps_read_back_and_damage_is_reported() {
     for field in ["key", "state", "by", "since"] {
         let mut changed = admin_object(1, true).to_config_map();
         changed["data"][field] = if field == "by" { json!(1) } else { json!("?") };
-        assert!(AdminObject::from_config_map(&changed).unwrap_err().contains(field), "{field}");
+        assert!(AdminObject::from_config_map(&changed).unwrap_err().to_string().contains(field), "{field}");
     }
     for field in ["name", "groups", "role", "state", "expires", "since"] {
         let mut changed = user.to_config_map();
         changed["data"][field] = json!("?");
-        assert!(UserObject::from_config_map(&changed).unwrap_err().contains(field), "{field}");
+        assert!(UserObject::from_config_map(&changed).unwrap_err().to_string().contains(field), "{field}");
     }
     // If a key's object could have another key's name, it would remain after its own key was removed.
     let mut moved = admin_object(1, true).to_config_map();
