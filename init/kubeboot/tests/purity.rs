@@ -38,6 +38,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/tests/mesh_simulation.rs",
     "init/kubeboot/tests/module_order.rs",
     "init/kubeboot/tests/purity.rs",
+    "init/kubeboot/tests/released/main.rs",
     "init/kubeboot/tests/units.rs",
     "qemu-tests/src/lib.rs",
     "qemu-tests/src/main.rs",

@@ -262,6 +262,12 @@ fn build_manifest(
 mod tests {
     use super::*;
 
+    /// Otherwise the release would want the next OS image first, and that image would want the release first.
+    #[test]
+    fn release_runs_on_the_oldest_os_image_that_can_upgrade() {
+        assert_eq!(OS_LEVELS.min, 3);
+    }
+
     #[test]
     fn release_above_the_size_limit_is_rejected() {
         assert!(

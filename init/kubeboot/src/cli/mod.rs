@@ -170,7 +170,7 @@ fn supports_node_flag(command: &[&str]) -> bool {
 
 /// Returns the definition of the command line. `--node` and the flags beside it are hidden where a command rejects
 /// them.
-fn build_command() -> clap::Command {
+pub fn build_command() -> clap::Command {
     let flags = target::Target::augment_args(clap::Command::new(""));
     let flags: Vec<clap::Arg> = flags.get_arguments().map(|flag| flag.clone().hide(true)).collect();
     // clap does not add a global flag to a subcommand that has it already.

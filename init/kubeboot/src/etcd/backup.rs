@@ -78,25 +78,42 @@ pub(super) fn append_entry(
 
 /// Writes the keys of a decrypted backup, and restores its snapshot for this node. Returns the cluster's settings.
 /// An incomplete backup changes nothing.
-pub fn restore_backup(
-    root: &SystemRoot,
-    node: &NodeIdentity,
-    mut backup: impl Read,
-) -> Result<SharedSettings, HostError> {
+pub fn restore_backup(root: &SystemRoot, node: &NodeIdentity, backup: impl Read) -> Result<SharedSettings, HostError> {
+    let work = WorkFolder::create(root)?;
+    let snapshot = work.path.join(BACKUP_SNAPSHOT);
+    let unpacked = unpack_backup(backup, &snapshot)?;
+    work.restore_snapshot(root, node, &snapshot)?;
+    unpacked.write_keys(root).map(|()| unpacked.settings)
+}
+
+/// All of a backup but its snapshot.
+pub struct UnpackedBackup {
+    pub settings: SharedSettings,
+    /// The path, the mode and the contents of each file.
+    keys: Vec<(&'static str, u32, Zeroizing<Vec<u8>>)>,
+}
+
+impl UnpackedBackup {
+    pub fn write_keys(&self, root: &SystemRoot) -> Result<(), HostError> {
+        let keys: Vec<_> = self.keys.iter().map(|(path, mode, contents)| (*path, *mode, contents.as_slice())).collect();
+        write_restored_keys(root, &keys)
+    }
+}
+
+/// Reads a decrypted backup, and writes its snapshot to the file `snapshot`.
+pub fn unpack_backup(mut backup: impl Read, snapshot: &Path) -> Result<UnpackedBackup, HostError> {
     let mut start = [0; 18];
     backup.read_exact(&mut start)?;
     if start == *b"age-encryption.org" {
         return Err(HostError::unexpected("it is still encrypted"));
     }
-    let work = WorkFolder::create(root)?;
-    let snapshot = work.path.join(BACKUP_SNAPSHOT);
     let mut contents = BTreeMap::new();
     for entry in tar::Archive::new(start.chain(backup)).entries()?.take(MAX_ENTRIES) {
         // The error would quote the bytes, which may be those of a key.
         let entry = entry.map_err(|_| HostError::unexpected("expected a tar archive, found something else"))?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         if name == BACKUP_SNAPSHOT {
-            io::copy(&mut entry.take(MAX_BACKUP_LENGTH), &mut File::create(&snapshot)?)?;
+            io::copy(&mut entry.take(MAX_BACKUP_LENGTH), &mut File::create(snapshot)?)?;
         } else {
             let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_SMALL_FILE_LENGTH as usize));
             entry.take(MAX_SMALL_FILE_LENGTH).read_to_end(&mut bytes)?;
@@ -106,10 +123,8 @@ pub fn restore_backup(
     let find = |name: &str| contents.get(name).ok_or_else(|| HostError::unexpected(format!("it has no file {name}")));
     let settings =
         shared::parse_toml(&String::from_utf8_lossy(find(BACKUP_SETTINGS)?)).map_err(HostError::unexpected)?;
-    let keys = list_backup_files().into_iter().map(|(path, mode)| Ok((path, mode, find(&path[1..])?.as_slice())));
-    let keys = keys.collect::<Result<Vec<_>, HostError>>()?;
-    work.restore_snapshot(root, node, &snapshot)?;
-    write_restored_keys(root, &keys).map(|()| settings)
+    let keys = list_backup_files().into_iter().map(|(path, mode)| Ok((path, mode, find(&path[1..])?.clone())));
+    Ok(UnpackedBackup { settings, keys: keys.collect::<Result<_, HostError>>()? })
 }
 
 /// Writes files, each given by its path, its mode and its contents, and creates their folders.

@@ -269,6 +269,16 @@ mod tests {
             problems: vec!["x is damaged".into()],
         };
         insta::assert_snapshot!(format_status(&status));
+        assert_has_keys(&json!(status), &include_str!("../../../tests/released/0dd3f56/status.json").parse().unwrap());
+    }
+
+    fn assert_has_keys(new: &Value, released: &Value) {
+        for (key, value) in released.as_object().into_iter().flatten() {
+            assert_has_keys(new.get(key).unwrap_or_else(|| panic!("the JSON key {key} is gone")), value);
+        }
+        for (index, item) in released.as_array().into_iter().flatten().enumerate() {
+            assert_has_keys(&new[index], item);
+        }
     }
 
     #[test]

@@ -1,0 +1,148 @@
+//! Runs today's `kubeboot` against a node on loopback that repeats the frames of a release's control plane.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+
+use model::certificates::{CertificateAuthority, CertificateSpec, sample::TestAuthority};
+use model::hex::encode_hex;
+use model::token::compute_fingerprint;
+use protocol::admin::key_line::AdminKeyLine;
+use protocol::admin::sample::{private_key, public_line};
+use protocol::admin::{exchange, user};
+use protocol::enrolment::sample::world::{NOW, World, key};
+use protocol::enrolment::server::{ServerEvent, ServerHandshake};
+use rustls::{ServerConnection, StreamOwned};
+use serde_json::{Value, json};
+use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
+
+use crate::{assert_keeps, decode, list, read, read_json, text, unpack};
+
+const MAX_PORT_CHECKS: usize = 8;
+/// What a client draws anew or takes from its clock.
+const VARYING_IN_REQUESTS: [&str; 2] = ["certificate-request", "now"];
+const VARYING_IN_TOKENS: [&str; 6] = ["token", "key", "id", "fingerprint", "parameters", "cloud-config"];
+
+pub fn commands_send_and_print_the_same(sample: &Path) {
+    let (folder, channel) = unpack(&sample.with_file_name("channel.tar.gz"));
+    let seed = World::new().seed.to_text();
+    let release = read(&channel.path("kubeboot-1.37.2-4.release"));
+    for (name, contents) in
+        [("new.release", &release[..]), ("seed", seed.as_bytes()), ("id", private_key(1).as_bytes())]
+    {
+        std::fs::write(channel.path(name), contents).unwrap();
+    }
+    for old in list(&read_json(sample)) {
+        let name = old["arguments"].to_string();
+        let (exit, output) = run_command(old, folder.path());
+        assert_eq!(old["exit"], exit, "{name}: {output}");
+        let varying: &[&str] = match [0, 1].map(|index| text(&old["arguments"][index])) {
+            ["token", "generate" | "create"] => &VARYING_IN_TOKENS,
+            ["version", _] => &["version"],
+            _ => &[],
+        };
+        if !old["output"].is_null() {
+            assert_keeps(&output.parse().unwrap(), &old["output"], varying, &name);
+        }
+    }
+}
+
+fn run_command(old: &Value, folder: &Path) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kubeboot"));
+    command.args(list(&old["arguments"]).iter().map(text)).current_dir(folder).env_clear().env("HOME", folder);
+    let (frames, listener) = (old["frames"].as_array().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let address = listener.local_addr().unwrap();
+    if !frames.is_empty() {
+        command.env("KUBEBOOT_NODE", address.to_string()).env("KUBEBOOT_IDENTITY", "id");
+        command.env("KUBEBOOT_FINGERPRINT", encode_hex(&compute_fingerprint(&key(8).public_key())));
+    }
+    std::thread::scope(|scope| {
+        scope.spawn(|| replay_frames(&listener, frames));
+        let output = command.output().unwrap();
+        // These end a node that still waits for a request.
+        (0..MAX_PORT_CHECKS).for_each(|_| drop(TcpStream::connect(address)));
+        (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+    })
+}
+
+/// The node's end of a connection. It shares no code with the client's.
+struct OldNode(StreamOwned<ServerConnection, TcpStream>);
+
+impl OldNode {
+    /// Skips connections by which the client only tries the port.
+    fn accept_admin(listener: &TcpListener) -> Self {
+        let config = kubeboot::enrolment::tls::build_server_config().unwrap();
+        let mut streams = listener
+            .incoming()
+            .take(MAX_PORT_CHECKS)
+            .map(|socket| StreamOwned::new(ServerConnection::new(config.clone()).unwrap(), socket.unwrap()));
+        let stream = streams.find_map(|mut it| it.conn.complete_io(&mut it.sock).is_ok().then_some(it)).unwrap();
+        let label = protocol::enrolment::transcript::EXPORTER_LABEL;
+        let exporter = stream.conn.export_keying_material([0; 32], label, None).unwrap();
+        let (mut node, mut world) = (OldNode(stream), World::new());
+        world.admin_keys.push(AdminKeyLine::parse(&public_line(1, "")).unwrap().key);
+        let identity = world.identity();
+        let mut server = ServerHandshake::new(world.server_context(exporter), &identity);
+        for _ in ["hello", "signature"] {
+            let answer = world.run_server(&mut server, ServerEvent::Message(&node.receive())).sent.remove(0);
+            node.send(&answer);
+        }
+        node
+    }
+
+    fn receive(&mut self) -> Vec<u8> {
+        let mut length = [0; 4];
+        self.0.read_exact(&mut length).unwrap();
+        let mut message = vec![0; u32::from_be_bytes(length) as usize];
+        self.0.read_exact(&mut message).unwrap();
+        message
+    }
+
+    fn send(&mut self, message: &[u8]) {
+        self.0.write_all(&[&(message.len() as u32).to_be_bytes(), message].concat()).unwrap();
+        self.0.flush().unwrap();
+    }
+}
+
+fn replay_frames(listener: &TcpListener, frames: &[Value]) {
+    let to_bytes = |numbers: &Value| serde_json::from_value::<Vec<u8>>(numbers.clone()).unwrap();
+    for connection in frames.chunk_by(|_, next| next["header"] != frames[0]["header"]) {
+        let mut node = OldNode::accept_admin(listener);
+        let request = check_request(&node.receive(), &to_bytes(&connection[0]["header"]), text(&connection[0]["text"]));
+        for frame in &connection[1..] {
+            let header = to_bytes(&frame["header"]);
+            if frame["from"] == "client" {
+                let part = node.receive();
+                assert_eq!((&part[..2], json!(part.len() - 2)), (&header[..], frame["length"].clone()));
+                continue;
+            }
+            let body =
+                frame["text"].as_str().map_or_else(|| to_bytes(&frame["bytes"]), |it| certify_new_key(it, &request));
+            node.send(&[header, body].concat());
+        }
+    }
+}
+
+/// An old node rejects a field that it does not know, so a request may not even grow.
+fn check_request(frame: &[u8], old_header: &[u8], old_body: &str) -> Value {
+    assert_eq!(frame[..2], *old_header);
+    assert!(exchange::parse_request(&[old_header, old_body.as_bytes()].concat()).is_ok(), "{old_body}");
+    let (new, mut old): (Value, Value) = (serde_json::from_slice(&frame[2..]).unwrap(), old_body.parse().unwrap());
+    let token_key = (old["request"] == "token-create").then_some("key");
+    for name in VARYING_IN_REQUESTS.into_iter().chain(token_key) {
+        old.get_mut(name).into_iter().for_each(|value| *value = new[name].clone());
+    }
+    assert_eq!(new, old);
+    new
+}
+
+/// The client takes a certificate only for the key that it has just made.
+fn certify_new_key(answer: &str, request: &Value) -> Vec<u8> {
+    let Some(der) = request.get("certificate-request").map(decode) else { return answer.into() };
+    let mut answer: Value = answer.parse().unwrap();
+    let spki = X509CertificationRequest::from_der(&der).unwrap().1.certification_request_info.subject_pki.raw;
+    let spec = CertificateSpec { common_name: text(&answer["user"]).to_owned(), ..user::describe_admin_csr() };
+    answer["certificate"] = TestAuthority::new(CertificateAuthority::Cluster, NOW).issue(&spec, spki).into();
+    answer.to_string().into()
+}

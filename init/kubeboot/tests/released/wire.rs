@@ -1,0 +1,177 @@
+//! Replays what nodes of a release have sent. Keys and nonces are those of `protocol::enrolment::sample::world`.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::time::Duration;
+
+use kubeboot::mesh::tls::MeshTlsConfig;
+use kubeboot::release::staging::RangeReader as _;
+use kubeboot::upgrade::cluster::distribution::PeerDownload;
+use model::certificates::statement::NodeStatement;
+use model::settings::shared;
+use model::token::{NodeRole, Token, compute_fingerprint};
+use protocol::admin::key_line::AdminKeyLine;
+use protocol::admin::sample::public_line;
+use protocol::discovery::{DiscoveryAnswer, DiscoveryKey, DiscoveryQuery, DiscoveryResponder};
+use protocol::enrolment::join_handshake::{Credential, JoiningMachine};
+use protocol::enrolment::message::{Message, ProtocolVersions};
+use protocol::enrolment::sample::world::{self, Attempt, NOW, World, bytes, key};
+use protocol::enrolment::server::{ServerEvent, ServerHandshake, ServerRole};
+use protocol::mesh::sync::SyncMessage;
+use protocol::mesh::{
+    ClusterVerifier, Liveness, LocalNode, MILLISECOND, Mesh, MeshConfig, MeshEvent, MeshKey, NodeId, StreamId, publish,
+};
+use serde_json::{Value, json};
+
+use crate::{decode, list, read_json, text, unpack};
+
+/// The numbers of the keys of the cluster's identity, a control plane and a worker.
+const IDENTITY: u8 = 8;
+const CONTROL_PLANE: u8 = 10;
+const WORKER: u8 = 21;
+
+/// The hello, the server's proof, the client's request and the answer.
+fn decode_handshake(exchange: &Value) -> [Vec<u8>; 4] {
+    list(&exchange["messages"]).iter().map(decode).collect::<Vec<_>>().try_into().unwrap()
+}
+
+fn issue_worker_statement() -> NodeStatement {
+    NodeStatement::issue(&[1; 16], &world::node("w-1", NodeRole::Worker, WORKER), NOW, &key(IDENTITY))
+}
+
+/// Each side gets the old side's message in place of the new one.
+pub fn join_works_with_an_old_machine_and_an_old_control_plane(sample: &Path) {
+    for join in list(&read_json(sample)) {
+        let versions = ProtocolVersions { oldest: 1, newest: join["version"].as_u64().unwrap() as u8 };
+        assert_eq!(ProtocolVersions::SUPPORTED.negotiate(versions), Some(versions.newest));
+        let (mut world, number) = (World::new(), join["number"].as_u64().unwrap() as u8);
+        let credential = match join["token"].as_str().map(|token| Token::parse(token).unwrap()) {
+            Some(Token::Join(token)) => Credential::Token(token),
+            _ => Credential::NodeKey(world.cluster_record()),
+        };
+        let certificate_requests = std::array::from_fn(|index| decode(&join["certificate-requests"][index]));
+        let machine = JoiningMachine { certificate_requests, ..world::machine(text(&join["name"]), number) };
+        let mut old_messages = decode_handshake(join).into_iter();
+        let mut replace = |_, _, new: Vec<u8>| old_messages.next().inspect(|old| assert_same_message(&new, old));
+        let attempt = Attempt::new(machine, credential, key(number), &mut replace);
+        let result = Attempt { versions: (versions, versions), ..attempt }.run(&mut world);
+        let grant = result.outcome.ok().map(|enrolled| enrolled.grant);
+        assert_eq!((json!(grant.as_ref().map(|it| it.role)), old_messages.len()), (join["granted-role"].clone(), 0));
+        if let Some(grant) = grant {
+            assert_eq!(shared::parse_toml(&grant.settings).unwrap().cluster.dns_domain, "old.example");
+        }
+    }
+}
+
+/// Only the certificates and the settings of a grant may differ.
+fn assert_same_message(new: &[u8], old: &[u8]) {
+    assert_eq!(world::decode(old).encode().unwrap()[..], *old);
+    match (world::decode(new), world::decode(old)) {
+        (Message::Grant(new), Message::Grant(old)) => {
+            assert_eq!((new.role, new.secrets.len(), &new.statement), (old.role, old.secrets.len(), &old.statement));
+        }
+        _ => assert_eq!(new, old),
+    }
+}
+
+pub fn old_admin_is_admitted(sample: &Path) {
+    for exchange in list(&read_json(sample)) {
+        let ([hello, proof, signature, admitted], mut world) = (decode_handshake(exchange), World::new());
+        world.admin_keys.push(AdminKeyLine::parse(&public_line(1, "")).unwrap().key);
+        let (mut context, mut server_key) = (world.server_context(bytes("tls")), key(IDENTITY));
+        if exchange["to-worker"] == true {
+            (context.role, server_key) = (ServerRole::Worker(Some(Box::new(issue_worker_statement()))), key(WORKER));
+        }
+        let mut server = ServerHandshake::new(context, &server_key);
+        assert_eq!(world.run_server(&mut server, ServerEvent::Message(&hello)).sent, [proof]);
+        assert_eq!(world.run_server(&mut server, ServerEvent::Message(&signature)).sent, [admitted]);
+    }
+}
+
+pub fn discovery_works_in_both_directions(sample: &Path) {
+    for exchange in list(&read_json(sample)) {
+        let own = DiscoveryAnswer { cluster_id: [1; 16], address: ([192, 0, 2, CONTROL_PLANE], 7440).into() };
+        let fingerprint = compute_fingerprint(&key(exchange[0].as_u64().unwrap() as u8).public_key());
+        let query = DiscoveryQuery::new(&DiscoveryKey::from_fingerprint(&fingerprint), bytes("query"));
+        assert_eq!((query.message(), query.open_answer(&decode(&exchange[2]))), (decode(&exchange[1]), Some(own)));
+        let mut responder = DiscoveryResponder::new(own, &key(7).public_key(), &key(IDENTITY).public_key());
+        let answer = responder.answer(Duration::ZERO, [192, 0, 2, WORKER].into(), &query.message(), &bytes("answer"));
+        assert_eq!(answer, Some(decode(&exchange[2])));
+    }
+}
+
+fn create_worker_mesh() -> Mesh {
+    let address = ([192, 0, 2, WORKER], 7440).into();
+    let config = MeshConfig {
+        cluster_id: [1; 16],
+        node: LocalNode { node_key: key(WORKER).public_key(), address, is_control_plane: false, name: "w-1".into() },
+        generation: 1,
+        seed: [WORKER; 32],
+        mesh_key: MeshKey::new(1, bytes("mesh").into()),
+        statement: Some(issue_worker_statement()),
+        sign: Box::new(|message| key(WORKER).sign(message)),
+        verifier: Box::new(ClusterVerifier { cluster_id: [1; 16], identity_key: key(IDENTITY).public_key() }),
+        records: Vec::new(),
+    };
+    Mesh::new(0, config).unwrap()
+}
+
+/// The old node's packets answer this node's challenges, so both directions must be as they were.
+pub fn mesh_learns_members_and_records_from_an_old_node(sample: &Path) {
+    let (old, mut mesh) = (read_json(sample), create_worker_mesh());
+    let (events, mut messages) = (list(&old["events"]), 0);
+    let from = [SocketAddr::from(([192, 0, 2, CONTROL_PLANE], 7440))];
+    let peer = NodeId(compute_fingerprint(&key(CONTROL_PLANE).public_key()));
+    for milliseconds in (100..=4000).step_by(100) {
+        mesh.handle_event(milliseconds * MILLISECOND, MeshEvent::Tick);
+        for event in events.iter().filter(|event| event[0] == milliseconds) {
+            let (stream, bytes) = (StreamId(event[2].as_u64().unwrap()), &decode(&event[3])[..]);
+            let event = match text(&event[1]) {
+                "join" => MeshEvent::Join(&from),
+                "packet" => MeshEvent::Packet { from: from[0], bytes },
+                "opened" => MeshEvent::StreamOpened(stream),
+                "accepted" => MeshEvent::StreamAccepted { stream, peer },
+                "message" => {
+                    assert_eq!(SyncMessage::parse(bytes).unwrap().bytes().as_slice(), bytes);
+                    messages += 1;
+                    MeshEvent::StreamMessage { stream, bytes }
+                }
+                _ => MeshEvent::StreamClosed(stream),
+            };
+            mesh.handle_event(milliseconds * MILLISECOND, event);
+        }
+    }
+    assert!(messages > 0 && mesh.member(&peer).unwrap().state == Liveness::Alive);
+    let new = json!([mesh.digest(), mesh.records().len(), mesh.counters().accepted]);
+    assert_eq!(new, json!([old["digest"], old["records"], old["accepted"]]));
+    assert_eq!(publish::read_endpoints(mesh.records(), NOW).unwrap().servers, ["192.0.2.10:6443".parse().unwrap()]);
+}
+
+pub fn build_mesh_key() -> Vec<u8> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap().serialize_der()
+}
+
+pub fn file_is_fetched_from_an_old_node(sample: &Path) {
+    let (old, (_folder, root)) = (read_json(sample), unpack(&sample.with_file_name("worker.tar.gz")));
+    let messages = decode_handshake(&old);
+    let config = MeshTlsConfig::build(&build_mesh_key(), text(&old["alpn"]).as_bytes()).unwrap().server;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, script) = (listener.local_addr().unwrap(), messages.clone());
+    let node = std::thread::spawn(move || {
+        let mut stream =
+            rustls::StreamOwned::new(rustls::ServerConnection::new(config).unwrap(), listener.accept().unwrap().0);
+        for [request, answer] in script.as_chunks().0 {
+            let mut received = vec![0; request.len()];
+            stream.read_exact(&mut received).unwrap();
+            assert_eq!(received, *request);
+            stream.write_all(answer).and_then(|()| stream.flush()).unwrap();
+        }
+    });
+    let [digest, length, _, range] = messages;
+    let digest = model::release::manifest::Digest(digest.try_into().unwrap());
+    let (mut download, mut received) = (PeerDownload::connect(&root, address, digest).unwrap(), [0; 16]);
+    download.read_range(258, &mut received).unwrap();
+    assert_eq!((&download.length().unwrap().to_be_bytes()[..], &received[..]), (&length[..], &range[..]));
+    node.join().unwrap();
+}
