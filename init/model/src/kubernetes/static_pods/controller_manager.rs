@@ -4,7 +4,7 @@
 use crate::certificates::DAY;
 use crate::kubernetes::RenderContext;
 use crate::kubernetes::kubelet::VOLUME_PLUGIN_DIR;
-use crate::kubernetes::static_pods::{Mount, Probes, StaticPod};
+use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_leader_election_flags};
 
 pub(super) const NAME: &str = "kube-controller-manager";
 
@@ -48,6 +48,7 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
 
 fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
     let pki = |file: &str| format!("/etc/kubernetes/pki/{file}");
+    let [elect, lease_duration, renew_deadline] = list_leader_election_flags();
     let cluster = &context.settings.cluster;
     vec![
         ("allocate-node-cidrs", "true".to_owned()),
@@ -71,7 +72,9 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("kube-api-burst", "400".to_owned()),
         ("kube-api-qps", "200".to_owned()),
         ("kubeconfig", KUBECONFIG.to_owned()),
-        ("leader-elect", "true".to_owned()),
+        elect,
+        lease_duration,
+        renew_deadline,
         ("node-monitor-grace-period", format!("{NODE_MONITOR_GRACE_SECONDS}s")),
         ("profiling", "false".to_owned()),
         ("requestheader-client-ca-file", pki("front-proxy-ca.crt")),

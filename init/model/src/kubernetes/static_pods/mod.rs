@@ -112,6 +112,14 @@ const RELEASE_MOUNT: Mount =
 /// seconds.
 const STARTUP_TIMEOUT_SECONDS: u32 = 600;
 
+/// The flags by which controller-manager and scheduler elect their leaders. A leader exits if it can't renew its lease
+/// within the deadline, and on slow hardware an API server misses upstream's 10 s. The price: the next leader waits for
+/// the lease's end, 25 s longer than upstream's 15 s.
+fn list_leader_election_flags() -> [(&'static str, String); 3] {
+    [("leader-elect", "true"), ("leader-elect-lease-duration", "40s"), ("leader-elect-renew-deadline", "30s")]
+        .map(|(name, value)| (name, value.to_owned()))
+}
+
 impl StaticPod {
     fn manifest(&self, context: &RenderContext<'_>) -> Value {
         let mut annotations: serde_json::Map<String, Value> =

@@ -1,6 +1,6 @@
 //! The static pod of kube-scheduler (`kube-scheduler --help`; kubeadm's `phases/controlplane/manifests.go`).
 
-use crate::kubernetes::static_pods::{Mount, Probes, StaticPod};
+use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_leader_election_flags};
 
 pub(super) const NAME: &str = "kube-scheduler";
 
@@ -10,6 +10,7 @@ const KUBECONFIG: &str = "/etc/kubernetes/scheduler.conf";
 pub(super) const STARTUP_FILES: &[&str] = &[KUBECONFIG];
 
 pub(super) fn build_pod() -> StaticPod {
+    let [elect, lease_duration, renew_deadline] = list_leader_election_flags();
     let flag = |name, value: &str| (name, value.to_owned());
     StaticPod {
         name: NAME,
@@ -19,7 +20,9 @@ pub(super) fn build_pod() -> StaticPod {
             flag("authorization-kubeconfig", KUBECONFIG),
             flag("bind-address", "127.0.0.1"),
             flag("kubeconfig", KUBECONFIG),
-            flag("leader-elect", "true"),
+            elect,
+            lease_duration,
+            renew_deadline,
             flag("profiling", "false"),
         ],
         cpu_request: "50m",
