@@ -62,7 +62,7 @@ pub struct BootOptions {
     #[arg(long, default_value_t = 2, value_name = "COUNT")]
     pub cpus: u32,
     /// How long the node may take to become Ready, in seconds
-    #[arg(long, default_value_t = 900, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 1800, value_name = "SECONDS")]
     pub timeout: u64,
     /// Boot the kernel without firmware and boot loader
     #[arg(long)]
