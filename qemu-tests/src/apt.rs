@@ -1,4 +1,4 @@
-//! Downloads packages of Debian sid. It uses an apt state of its own, and takes only the mirror from the host's
+//! Downloads packages of a suite of Debian. It uses an apt state of its own, and takes only the mirror from the host's
 //! apt.
 
 use std::fs;
@@ -6,35 +6,64 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use image_builder::command::run_command;
+use image_builder::command::{capture_output, run_command};
 use image_builder::debian_mirrors;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// Downloads the newest `package` of sid into the empty folder `work`, and returns the file's path.
-///
-/// # Errors
-/// The host's apt knows no Debian mirror, or the mirror does not serve the package.
-pub fn download_package(package: &str, work: &Path) -> Result<PathBuf> {
-    let apt = work.join("apt");
-    for part in ["lists/partial", "cache/archives/partial", "sources"] {
-        fs::create_dir_all(apt.join(part)).with_context(|| format!("can't create {}/{part}", apt.display()))?;
+/// The package lists of one suite, such as sid.
+pub struct PackageLists {
+    suite: &'static str,
+    folder: PathBuf,
+}
+
+impl PackageLists {
+    /// Reads the lists of `suite` into a new folder in `work`.
+    ///
+    /// # Errors
+    /// The host's apt knows no Debian mirror, or the mirror does not serve the suite.
+    pub fn fetch(suite: &'static str, work: &Path) -> Result<Self> {
+        let apt = work.join(format!("apt-{suite}"));
+        for part in ["lists/partial", "cache/archives/partial", "sources"] {
+            fs::create_dir_all(apt.join(part)).with_context(|| format!("can't create {}/{part}", apt.display()))?;
+        }
+        let mirrors = debian_mirrors::read_host_mirrors()?;
+        let mirror =
+            mirrors.context("the host's apt knows no Debian mirror. Fix: add a Debian source to it")?.archive_url;
+        let source = format!("Types: deb\nURIs: {mirror}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n");
+        for (name, text) in [("sources/debian.sources", &*source), ("status", ""), ("apt.conf", &render_config(&apt))] {
+            fs::write(apt.join(name), text).with_context(|| format!("can't write {}/{name}", apt.display()))?;
+        }
+        let lists = Self { suite, folder: apt };
+        run_command(lists.command("apt-get").arg("update"), &format!("read the package lists of Debian {suite}"))?;
+        Ok(lists)
     }
-    let mirrors = debian_mirrors::read_host_mirrors()?;
-    let mirror = mirrors.context("the host's apt knows no Debian mirror. Fix: add a Debian source to it")?.archive_url;
-    let source = format!("Types: deb\nURIs: {mirror}\nSuites: sid\nComponents: main\nSigned-By: {KEYRING}\n");
-    for (name, text) in [("sources/sid.sources", &*source), ("status", ""), ("apt.conf", &render_config(&apt))] {
-        fs::write(apt.join(name), text).with_context(|| format!("can't write {}/{name}", apt.display()))?;
-    }
-    let apt_get = || {
-        let mut command = Command::new("apt-get");
-        command.arg("-q").env("APT_CONFIG", apt.join("apt.conf")).current_dir(work);
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.arg("-q").env("APT_CONFIG", self.folder.join("apt.conf")).current_dir(&self.folder);
         command
-    };
-    run_command(apt_get().arg("update"), "read the package lists of Debian sid")?;
-    run_command(apt_get().args(["download", package]), &format!("download the package {package} of Debian sid"))?;
-    let mut files = fs::read_dir(work)?.flatten().map(|entry| entry.path());
-    files.find(|path| path.extension().is_some_and(|end| end == "deb")).context("apt-get downloaded no package")
+    }
+
+    /// Lists the packages whose names begin with `prefix`.
+    ///
+    /// # Errors
+    /// apt-cache fails.
+    pub fn list_packages(&self, prefix: &str) -> Result<Vec<String>> {
+        let names = capture_output(self.command("apt-cache").args(["pkgnames", prefix]), "list Debian's packages")?;
+        Ok(names.lines().map(str::to_owned).collect())
+    }
+
+    /// Downloads the suite's version of `package`, and returns the file's path.
+    ///
+    /// # Errors
+    /// The mirror does not serve the package.
+    pub fn download(&self, package: &str) -> Result<PathBuf> {
+        let purpose = format!("download the package {package} of Debian {}", self.suite);
+        run_command(self.command("apt-get").args(["download", package]), &purpose)?;
+        let mut files = fs::read_dir(&self.folder)?.flatten().map(|entry| entry.path());
+        files.find(|path| path.extension().is_some_and(|end| end == "deb")).context("apt-get downloaded no package")
+    }
 }
 
 /// Renders an apt configuration that keeps all state in the folder `apt`.

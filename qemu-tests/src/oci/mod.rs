@@ -52,7 +52,7 @@ fn build_busybox_archives() -> Result<PathBuf> {
     Cache::open()?.get_or_create("busybox", &key.finish(), EntryCheck::Content, |folder| {
         let work = folder.join("work");
         fs::create_dir(&work).with_context(|| format!("can't create {}", work.display()))?;
-        let package = apt::download_package("busybox-static", &work)?;
+        let package = apt::PackageLists::fetch("sid", &work)?.download("busybox-static")?;
         run_command(Command::new("dpkg-deb").arg("-x").args([&package, &work]), "unpack busybox")?;
         let program = find_busybox(&work)?;
         let applets = capture_output(Command::new(&program).arg("--list"), "list the applets of busybox")?;

@@ -1,5 +1,4 @@
-//! Builds the kernel for user-mode Linux once, from the newest source package in Debian sid with our own
-//! configuration.
+//! Builds the kernel for user-mode Linux once, from Debian's source package with our own configuration.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,10 +8,12 @@ use anyhow::{Context, Result, ensure};
 use image_builder::cache::{Cache, CacheKey, EntryCheck};
 use image_builder::{command, host};
 
-use crate::apt;
+use crate::apt::PackageLists;
 
-/// The Debian source package. The build uses its newest version in sid.
+/// The Debian source package. The build uses its newest version.
 const SOURCE_PACKAGE: &str = "linux-source-7.2";
+/// The suites in which it is looked for. A series of the kernel leaves them in this order.
+const SUITES: [&str; 3] = ["sid", "testing", "stable-backports"];
 /// Options added to the kernel's `ARCH=um defconfig`.
 const CONFIG_FRAGMENT: &str = include_str!("../../uml.config");
 /// A file that the patches include, and its place in the kernel source.
@@ -113,18 +114,18 @@ fn build_kernel(folder: &Path) -> Result<()> {
     eprintln!("Building user-mode Linux (once)");
     let work = folder.join("work");
     fs::create_dir_all(&work).with_context(|| format!("can't create {}", work.display()))?;
-    let package = apt::download_package(SOURCE_PACKAGE, &work)?;
+    let (name, package) = download_source(&work)?;
     let version = package.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     command::run_command(
         Command::new("dpkg-deb").arg("-x").args([&package, &work]),
         "unpack the kernel's source package",
     )?;
-    let archive = work.join("usr/src").join(format!("{SOURCE_PACKAGE}.tar.xz"));
+    let archive = work.join("usr/src").join(format!("{name}.tar.xz"));
     command::run_command(
         Command::new("tar").arg("-C").arg(&work).arg("-xf").arg(&archive),
         "unpack the kernel's source",
     )?;
-    let source = work.join(SOURCE_PACKAGE);
+    let source = work.join(name);
     patch_source(&source)?;
     configure_kernel(&source)?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
@@ -133,6 +134,38 @@ fn build_kernel(folder: &Path) -> Result<()> {
     command::run_command(Command::new("strip").arg("-o").args([&stripped, &unstripped]), "strip the kernel")?;
     fs::write(folder.join("source"), version).context("can't write the source's version")?;
     fs::remove_dir_all(&work).with_context(|| format!("can't remove {}", work.display()))
+}
+
+/// Downloads [`SOURCE_PACKAGE`], or the next series once no suite has it. Returns the package's name and its file.
+fn download_source(work: &Path) -> Result<(String, PathBuf)> {
+    let (mut others, mut errors) = (Vec::new(), String::new());
+    for suite in SUITES {
+        let found =
+            PackageLists::fetch(suite, work).and_then(|lists| Ok((lists.list_packages("linux-source-")?, lists)));
+        match found {
+            Ok((names, lists)) if names.iter().any(|name| name == SOURCE_PACKAGE) => {
+                return Ok((SOURCE_PACKAGE.to_owned(), lists.download(SOURCE_PACKAGE)?));
+            }
+            Ok(other) => others.push(other),
+            Err(error) => errors += &format!("\n{error:#}"),
+        }
+    }
+    let (name, lists) =
+        others.iter().find_map(|(names, lists)| Some((find_next_series(SOURCE_PACKAGE, names)?, lists))).with_context(
+            || format!("none of Debian's suites {SUITES:?} has {SOURCE_PACKAGE} or a later series{errors}"),
+        )?;
+    eprintln!("Debian no longer has {SOURCE_PACKAGE}, so the tests' kernel is built from {name}");
+    Ok((name.to_owned(), lists.download(name)?))
+}
+
+/// Returns the source package whose series follows that of `pinned` most closely.
+fn find_next_series<'a>(pinned: &str, names: &'a [String]) -> Option<&'a str> {
+    let parse_series = |name: &str| -> Option<(u32, u32)> {
+        let (major, minor) = name.strip_prefix("linux-source-")?.split_once('.')?;
+        major.parse().ok().zip(minor.parse().ok())
+    };
+    let later = names.iter().filter(|name| parse_series(name) > parse_series(pinned));
+    later.min_by_key(|name| parse_series(name)).map(String::as_str)
 }
 
 fn patch_source(source: &Path) -> Result<()> {
@@ -183,6 +216,14 @@ fn run_make(source: &Path, arguments: &[&str]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fallback_is_the_nearest_later_series() {
+        let names = ["7.1", "8.0", "7.10", "7.4", "doc"].map(|series| format!("linux-source-{series}"));
+        assert_eq!(find_next_series("linux-source-7.2", &names), Some("linux-source-7.4"));
+        assert_eq!(find_next_series("linux-source-7.10", &names), Some("linux-source-8.0"));
+        assert_eq!(find_next_series("linux-source-8.0", &names), None);
+    }
 
     #[test]
     fn options_dropped_by_the_kernel_are_found() {
