@@ -1,5 +1,5 @@
-//! The admin API (`docs/admin-api.md`), and its client. Every node serves it on the network. A control plane also
-//! serves it to root on the machine itself.
+//! The admin API (`docs/internals/admin-api.md`), and its client. Every node serves it on the network. A control plane
+//! also serves it to root on the machine itself.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it runs programs and connects to nodes")]
 
 pub mod client;

@@ -211,7 +211,7 @@ fn execute_plan(root: &SystemRoot, reporter: &mut BootReporter, context: &mut Bo
 
 /// Checks that the seed has no cluster yet. It may have one if a second machine was started with the same parameters.
 /// The check can miss a cluster that is created at the same moment or that this machine can't hear. Both clusters
-/// notice that later (`docs/discovery.md`).
+/// notice that later (`docs/internals/discovery.md`).
 fn ensure_seed_is_unused(
     reporter: &mut BootReporter,
     seed: &Seed,

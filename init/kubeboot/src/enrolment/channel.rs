@@ -32,7 +32,7 @@ pub struct ChannelTimeouts {
 }
 
 impl Default for ChannelTimeouts {
-    /// The timeouts in `docs/enrolment.md`.
+    /// The timeouts in `docs/internals/enrolment.md`.
     fn default() -> Self {
         ChannelTimeouts { message: MESSAGE_TIMEOUT, total: HANDSHAKE_TIMEOUT }
     }

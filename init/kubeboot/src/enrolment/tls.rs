@@ -1,5 +1,5 @@
-//! TLS for enrolment (`docs/enrolment.md`). It provides only secrecy and an exporter value. The handshake inside it
-//! proves who the other side is, so each process creates its own certificate, and nobody verifies it.
+//! TLS for enrolment (`docs/internals/enrolment.md`). It provides only secrecy and an exporter value. The handshake
+//! inside it proves who the other side is, so each process creates its own certificate, and nobody verifies it.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! TLS for the mesh's streams (`docs/mesh.md`): TLS 1.3 only, a raw node key on both sides (RFC 7250), and no
+//! TLS for the mesh's streams (`docs/internals/mesh.md`): TLS 1.3 only, a raw node key on both sides (RFC 7250), and no
 //! session resumption. The mesh decides whether a proven key belongs to a member.
 
 use std::sync::Arc;
