@@ -1,6 +1,7 @@
 //! Runs each target of `init/fuzz` on its seeds, without libFuzzer. The targets are compiled as modules of this test,
 //! which stands in for the two crates that they import.
 #![allow(clippy::disallowed_methods, reason = "a test that reads the seeds")]
+#![allow(clippy::box_default, reason = "as in init/fuzz/Cargo.toml")]
 
 extern crate self as kubeboot_fuzz;
 extern crate self as libfuzzer_sys;
