@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 use image_builder::admin_key::AdminKeyPair;
+use image_builder::kubeboot_binary::BuildProfile;
 
 use crate::machine::Backend;
 use crate::test_image::{TestImage, TestRelease};
@@ -27,8 +28,10 @@ pub struct Lab {
     pub admin: AdminKeyPair,
     /// Path of the tested release's kubectl.
     pub kubectl: PathBuf,
-    /// Path of this repository's kubeboot, for commands that administer clusters over the network.
+    /// Path of the tested release's kubeboot, for commands that administer clusters over the network.
     pub kubeboot: PathBuf,
+    /// How that kubeboot was compiled.
+    pub profile: BuildProfile,
     /// Folder for the machines' files; removed at the end.
     pub folder: PathBuf,
     /// Disk of a machine that was bootstrapped, became Ready and was shut down. It is created when first needed.
@@ -54,6 +57,7 @@ impl Lab {
             admin: AdminKeyPair::generate()?,
             kubectl,
             kubeboot: test_image.kubeboot_binary.clone(),
+            profile: test_image.profile,
             folder,
             bootstrapped_disk: Mutex::new(None),
             boot_time_ratios: Mutex::new(Vec::new()),

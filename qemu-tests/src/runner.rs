@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use image_builder::cache::Cache;
 use image_builder::command;
+use image_builder::kubeboot_binary::BuildProfile;
 
 use crate::disk::MountedVar;
 use crate::lab::{Lab, Labs};
 use crate::machine::{Backend, report_channel};
 use crate::scenario::{Scenario, Schedule, TestEnvironment};
-use crate::summary::TestCounts;
 use crate::test_image::TestRelease;
 use crate::{log_excerpt, timeout};
 
@@ -33,23 +33,38 @@ pub struct ScenarioJob {
     pub seed: u64,
 }
 
-impl ScenarioJob {
-    /// Whether the job may start at `now`. Most scenarios may only if they usually end by the deadline.
-    fn is_in_time(&self, now: Instant, deadline: Option<Instant>) -> bool {
-        match (self.scenario.schedule, deadline) {
-            (Schedule::UnlessLate(minutes) | Schedule::Sampled(minutes), Some(deadline)) => {
-                now + Duration::from_secs(60) * minutes <= deadline
-            }
-            _ => true,
+/// The time after which a run leaves out what is not of its core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deadline {
+    /// Everything runs.
+    Never,
+    /// A scenario starts only if it usually ends by then.
+    EndBy(Instant),
+    /// Nothing starts later.
+    StartBy(Instant),
+}
+
+impl Deadline {
+    /// Whether a test with this schedule may start at `now`.
+    #[must_use]
+    pub fn allows(self, schedule: Schedule, now: Instant) -> bool {
+        match (self, schedule) {
+            (Self::Never, _) | (_, Schedule::Core) => true,
+            (Self::EndBy(end), Schedule::Extra(minutes)) => now + Duration::from_secs(60) * minutes <= end,
+            (Self::EndBy(end) | Self::StartBy(end), _) => now <= end,
         }
     }
 }
 
-/// Removes the scenarios that are too late for the deadline, and prints a line for each.
-pub fn skip_late_jobs(jobs: &mut Vec<ScenarioJob>, deadline: Option<Instant>) {
-    for job in jobs.extract_if(.., |job| !job.is_in_time(Instant::now(), deadline)) {
-        println!("[skip]         {}: the run would take too long", job.scenario.name);
-    }
+/// What has become of a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobOutcome {
+    /// It ran and passed.
+    Passed,
+    /// It ran and failed.
+    Failed,
+    /// Its turn came after the deadline.
+    TooLate,
 }
 
 /// Processors and memory that the host can spare for machines.
@@ -76,8 +91,9 @@ impl HostCapacity {
     /// of it.
     fn required_by(self, scenario: &Scenario, backend: &dyn Backend) -> Self {
         let machines = scenario.requirements.machine_count;
+        let busy_machines = machines - scenario.requirements.light_machine_count;
         Self {
-            processors: (backend.processors_per_machine() * usize::from(machines)).min(self.processors),
+            processors: (backend.processors_per_machine() * usize::from(busy_machines)).min(self.processors),
             memory_mib: (scenario.requirements.memory_mib * u32::from(machines)).min(self.memory_mib),
         }
     }
@@ -119,36 +135,40 @@ fn select_matching_backend<'a>(
 struct JobQueue {
     pending: Vec<ScenarioJob>,
     free: HostCapacity,
-    counts: TestCounts,
 }
 
-/// Runs the jobs, prints a line for each, and counts how many passed and failed. Skips a scenario whose turn comes
-/// too late for the deadline.
-#[must_use]
+/// Runs the jobs, prints a line for each, and tells `report` each outcome as soon as it is known.
 pub fn run_jobs(
     labs: &Arc<Labs>,
     jobs: Vec<ScenarioJob>,
     capacity: HostCapacity,
-    deadline: Option<Instant>,
-) -> TestCounts {
+    deadline: Deadline,
+    report: impl FnMut(ScenarioJob, JobOutcome) + Send,
+) {
+    let report = Mutex::new(report);
     let workers = capacity.processors.min(jobs.len());
-    let queue = Mutex::new(JobQueue { pending: jobs, free: capacity, counts: TestCounts::default() });
+    let queue = Mutex::new(JobQueue { pending: jobs, free: capacity });
     let freed = Condvar::new();
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while let Some((job, share)) = take_next_job(labs, &queue, &freed, capacity, deadline) {
-                    let passed = run_job(labs, job);
+                while let Some((job, share)) = take_next_job(labs, &queue, &freed, capacity) {
+                    let outcome = if !deadline.allows(job.scenario.schedule, Instant::now()) {
+                        JobOutcome::TooLate
+                    } else if run_job(labs, job) {
+                        JobOutcome::Passed
+                    } else {
+                        JobOutcome::Failed
+                    };
+                    report.lock().unwrap_or_else(PoisonError::into_inner)(job, outcome);
                     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
                     queue.free.processors += share.processors;
                     queue.free.memory_mib += share.memory_mib;
-                    queue.counts += TestCounts { passed: usize::from(passed), failed: usize::from(!passed) };
                     freed.notify_all();
                 }
             });
         }
     });
-    queue.into_inner().unwrap_or_else(PoisonError::into_inner).counts
 }
 
 /// Takes the first job that fits into the free capacity, and waits until one does. Returns `None` if no job is
@@ -158,11 +178,9 @@ fn take_next_job(
     queue: &Mutex<JobQueue>,
     freed: &Condvar,
     capacity: HostCapacity,
-    deadline: Option<Instant>,
 ) -> Option<(ScenarioJob, HostCapacity)> {
     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
-        skip_late_jobs(&mut queue.pending, deadline);
         if queue.pending.is_empty() {
             return None;
         }
@@ -195,6 +213,7 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
         }
     };
     let folder = lab.folder.join(format!("{}-{}", slugify(name), job.seed));
+    let is_quick = labs.values().any(|lab| lab.profile == BuildProfile::Quick);
     let (labs, env_folder) = (Arc::clone(labs), folder.clone());
     let limit = job.scenario.requirements.timeout;
     let result = timeout::run_with_timeout(limit, &folder.to_string_lossy(), move || {
@@ -224,9 +243,10 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
                 .map_or_else(|error| format!("no logs could be saved: {error:#}"), |kept| kept.display().to_string());
             let backend_option =
                 if lab.backends.len() == 1 { format!("--backend {} ", backend.name()) } else { String::new() };
+            let profile_option = if is_quick { "" } else { "--shipped " };
             println!(
                 "[FAIL] {seconds:>4} s  {name}\n       {}\n       Logs: {kept}\n       To repeat it: \
-                 ./qemu-tests/run {backend_option}--only '{name}' --seed {}",
+                 ./qemu-tests/run {backend_option}{profile_option}--only '{name}' --seed {}",
                 format!("{error:#}{excerpt}").replace('\n', "\n       "),
                 job.seed
             );
@@ -321,17 +341,15 @@ mod tests {
     }
 
     #[test]
-    fn scenario_of_every_run_is_never_too_late() {
+    fn only_the_core_is_never_too_late() {
         let (now, minute) = (Instant::now(), Duration::from_secs(60));
-        let find_job = |schedule| {
-            let scenario = crate::scenarios::list_all().into_iter().find(|scenario| scenario.schedule == schedule);
-            ScenarioJob { scenario: scenario.unwrap(), seed: 0 }
-        };
-        for (job, minutes) in [(find_job(Schedule::Sampled(2)), 2), (find_job(Schedule::UnlessLate(10)), 10)] {
-            assert!(job.is_in_time(now, Some(now + minutes * minute)) && job.is_in_time(now, None));
-            assert!(!job.is_in_time(now + minute, Some(now + minutes * minute)));
+        let (end_by, start_by) = (Deadline::EndBy(now + 2 * minute), Deadline::StartBy(now + 2 * minute));
+        assert!(end_by.allows(Schedule::Extra(2), now) && !end_by.allows(Schedule::Extra(2), now + minute));
+        for schedule in [Schedule::Extra(14), Schedule::LongRunsOnly] {
+            assert!(start_by.allows(schedule, now + minute) && !start_by.allows(schedule, now + 3 * minute));
+            assert!(Deadline::Never.allows(schedule, now + 999 * minute));
         }
-        assert!(find_job(Schedule::Always).is_in_time(now + minute, Some(now)));
+        assert!([end_by, start_by].iter().all(|deadline| deadline.allows(Schedule::Core, now + 999 * minute)));
     }
 
     #[test]

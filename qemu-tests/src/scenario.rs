@@ -32,24 +32,14 @@ pub struct Scenario {
 /// Which test runs include a scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Schedule {
-    /// Every run: these scenarios cover what users would miss the most.
-    Always,
-    /// Every run that is not late. The number is roughly the minutes that the scenario takes.
-    UnlessLate(u32),
-    /// Runs whose seed selects it, unless they are late. The number is roughly the minutes of work for one of two busy
-    /// processors.
-    Sampled(u32),
+    /// Every run: these scenarios cover what users would miss the most. A run fails if one of them can't run.
+    Core,
+    /// Runs that select it by their changed paths or their seed, unless they are late. The number is roughly the
+    /// minutes of work for one of two busy processors.
+    Extra(u32),
     /// Only runs with `--long`: it needs an image or an older Kubernetes that no other test needs, or it takes more
-    /// time than a run has for sampled scenarios.
+    /// time than a run has for extras.
     LongRunsOnly,
-}
-
-impl Schedule {
-    /// Whether a run selects the scenario whatever its seed is.
-    #[must_use]
-    pub fn is_core(self) -> bool {
-        matches!(self, Self::Always | Self::UnlessLate(_))
-    }
 }
 
 /// What a scenario requires of its machines.
@@ -63,19 +53,23 @@ pub struct Requirements {
     pub write_cache: bool,
     /// How many machines run at once, on one network.
     pub machine_count: u8,
+    /// How many of them need no processor of their own, because they are idle or off most of the time.
+    pub light_machine_count: u8,
     /// Memory of each machine, in MiB.
     pub memory_mib: u32,
     /// The factory release in the machines' image.
     pub release: TestRelease,
     /// The factory release of machines started with [`TestEnvironment::start_joining_release`], if there are any.
     pub joining_release: Option<TestRelease>,
+    /// Upstream's conformance tests, which take minutes to build.
+    pub conformance_tests: bool,
     /// How long one run of the scenario may take on a busy host.
     pub timeout: Duration,
 }
 
 impl Requirements {
     /// Returns every release that some machine of the scenario has.
-    pub fn releases(&self) -> impl Iterator<Item = TestRelease> {
+    pub fn releases(self) -> impl Iterator<Item = TestRelease> {
         [self.release].into_iter().chain(self.joining_release)
     }
 }
@@ -86,14 +80,16 @@ pub const ONE_MACHINE: Requirements = Requirements {
     keyboard: false,
     write_cache: false,
     machine_count: 1,
+    light_machine_count: 0,
     memory_mib: 2048,
     release: TestRelease::Default,
     joining_release: None,
+    conformance_tests: false,
     timeout: Duration::from_secs(25 * 60),
 };
 
-/// How long a machine may take from power-on to Ready on a busy build machine that emulates the processor. In
-/// QEMU it took from 216 s to 887 s.
+/// How long a machine may take from power-on to Ready on a busy build machine that emulates the processor.
+/// QEMU needs up to a quarter of an hour there.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(1200);
 /// How long a clean shutdown may take.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(180);
@@ -157,6 +153,13 @@ impl<'a> TestEnvironment<'a> {
             requirements,
             boot_count: 0,
         })
+    }
+
+    /// Returns the lab whose kubeboot is the checkout's. Only machines of the released commit have another one.
+    #[must_use]
+    pub fn checkout_lab(&self) -> &'a Lab {
+        let joining_lab = self.joining_lab.filter(|_| self.requirements.release == TestRelease::Released);
+        joining_lab.map_or(self.lab, |(lab, _)| lab)
     }
 
     /// Creates a disk that no machine has booted from yet.
@@ -369,6 +372,17 @@ pub fn stop_machine(machine: &mut dyn Machine) -> Result<()> {
 pub fn stop_machines<const COUNT: usize>(mut machines: [&mut dyn Machine; COUNT]) -> Result<()> {
     machines.iter_mut().try_for_each(|machine| machine.press_power_button())?;
     machines.into_iter().try_for_each(|machine| machine.wait_until_stopped(STOP_TIMEOUT))
+}
+
+/// Prints a ratio of two figures of one run, and checks it. A slow host changes both, but not evenly, so `max` should be
+/// a few times the usual ratio.
+///
+/// # Errors
+/// The ratio is above `max`, or no number.
+pub fn check_ratio(name: &str, ratio: f64, max: f64) -> Result<()> {
+    println!("       {name}: {ratio:.2} (at most {max})");
+    ensure!(ratio <= max, "{name} is {ratio:.2}, expected at most {max}");
+    Ok(())
 }
 
 /// Checks that a text from the console or a report contains each of these parts.

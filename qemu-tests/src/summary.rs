@@ -1,5 +1,6 @@
 //! The result of a test run: how much passed, by kind, and what was skipped.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter, Result};
 use std::ops::AddAssign;
 
@@ -34,15 +35,21 @@ pub struct RunSummary {
     pub unit_tests: TestCounts,
     /// All other checks that need no machine.
     pub checks: TestCounts,
-    /// What was not run, and why.
-    pub not_run: Vec<String>,
-    /// What a check could not examine, and why.
-    pub not_checked: Vec<String>,
+    /// The names of what was not run, by the reason.
+    pub not_run: BTreeMap<String, Vec<&'static str>>,
     /// How long each part of the run took: `checks 600 s`.
     pub durations: Vec<String>,
 }
 
 impl RunSummary {
+    /// Notes that a check or a scenario was not run.
+    pub fn add_not_run(&mut self, name: &'static str, reason: &str) {
+        let names = self.not_run.entry(reason.to_owned()).or_default();
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+
     /// Returns the total of all that was run.
     #[must_use]
     pub fn total(&self) -> TestCounts {
@@ -55,6 +62,10 @@ impl RunSummary {
 
 impl Display for RunSummary {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> Result {
+        for (reason, names) in &self.not_run {
+            writeln!(formatter, "Not run, because {reason}:")?;
+            names.iter().try_for_each(|name| writeln!(formatter, "  {name}"))?;
+        }
         for (name, count) in
             [("Machines:", self.scenarios), ("Unit tests:", self.unit_tests), ("Other checks:", self.checks)]
         {
@@ -62,12 +73,11 @@ impl Display for RunSummary {
                 writeln!(formatter, "{name:<14}{count}")?;
             }
         }
-        for (name, lines) in
-            [("Not run:", &self.not_run), ("Not checked:", &self.not_checked), ("Time:", &self.durations)]
-        {
-            if !lines.is_empty() {
-                writeln!(formatter, "{name:<14}{}", lines.join(", "))?;
-            }
+        if !self.not_run.is_empty() {
+            writeln!(formatter, "Not run:      {}, named above", self.not_run.values().flatten().count())?;
+        }
+        if !self.durations.is_empty() {
+            writeln!(formatter, "Time:         {}", self.durations.join(", "))?;
         }
         write!(formatter, "{}", self.total())
     }
@@ -79,17 +89,20 @@ mod tests {
 
     #[test]
     fn skipped_work_is_listed_but_not_counted() {
-        let summary = RunSummary {
+        let mut summary = RunSummary {
             scenarios: TestCounts { passed: 2, failed: 1 },
             unit_tests: TestCounts { passed: 900, failed: 0 },
-            not_run: vec!["3 scenarios that the seed did not select".into(), "1 that needs a keyboard".into()],
-            not_checked: vec!["advisories (no network)".into()],
             ..RunSummary::default()
         };
-        let expected = "Machines:     2 passed, 1 failed\n\
+        for (name, reason) in [("A cut", "it is late"), ("A cut", "it is late"), ("A prompt", "a keyboard is missing")]
+        {
+            summary.add_not_run(name, reason);
+        }
+        let expected = "Not run, because a keyboard is missing:\n  A prompt\n\
+                        Not run, because it is late:\n  A cut\n\
+                        Machines:     2 passed, 1 failed\n\
                         Unit tests:   900 passed, 0 failed\n\
-                        Not run:      3 scenarios that the seed did not select, 1 that needs a keyboard\n\
-                        Not checked:  advisories (no network)\n\
+                        Not run:      2, named above\n\
                         902 passed, 1 failed";
         assert_eq!(summary.to_string(), expected);
     }

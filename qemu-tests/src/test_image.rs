@@ -6,10 +6,12 @@ use anyhow::{Context, Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::components::{ComponentSource, build_separate_kubernetes, collect_components};
 use image_builder::image::{self, ImageOptions, OsImage, Platform};
-use image_builder::kubeboot_binary::build_kubeboot;
+use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::progress::Progress;
 use image_builder::release::ReleaseInputs;
 use image_builder::tools_tree::ToolsTree;
+
+use crate::released::{build_released_image, has_released_commit};
 
 /// The factory release in the image of a scenario's machines, and the platform that the image is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +25,8 @@ pub enum TestRelease {
     SeparateBinaries,
     /// The release that `image/build` builds, in the image for bare metal.
     BareMetal,
+    /// The image of the last released commit. In a copy without that commit, the checkout's own.
+    Released,
 }
 
 /// The oldest version of Kubernetes that a release can contain.
@@ -37,13 +41,14 @@ impl TestRelease {
             Self::OldestKubernetes => "older",
             Self::SeparateBinaries => "separate",
             Self::BareMetal => "metal",
+            Self::Released => "released",
         }
     }
 
     /// Returns what the release is built from. Builds the separate binaries if it needs them.
-    fn prepare_inputs(self, cache: &Cache) -> Result<ReleaseInputs> {
-        let source = match self {
-            Self::Default | Self::BareMetal => ComponentSource::default(),
+    pub(crate) fn prepare_source(self, cache: &Cache) -> Result<ComponentSource> {
+        Ok(match self {
+            Self::Default | Self::BareMetal | Self::Released => ComponentSource::default(),
             Self::OldestKubernetes => {
                 ComponentSource { kubernetes: Some(OLDEST_KUBERNETES.to_owned()), ..ComponentSource::default() }
             }
@@ -51,8 +56,7 @@ impl TestRelease {
                 official_binaries: Some(build_separate_kubernetes(cache)?),
                 ..ComponentSource::default()
             },
-        };
-        Ok(ReleaseInputs { source, ..ReleaseInputs::default() })
+        })
     }
 }
 
@@ -64,6 +68,8 @@ pub struct TestImage {
     pub kube_binary: PathBuf,
     /// The kubeboot binary that runs in the machines.
     pub kubeboot_binary: PathBuf,
+    /// How that binary was compiled.
+    pub profile: BuildProfile,
     /// The release's version of Kubernetes: `1.37.2`.
     pub kubernetes_version: String,
     /// QEMU and other tools of the build.
@@ -75,11 +81,27 @@ pub struct TestImage {
 ///
 /// # Errors
 /// The build fails, or the directory contains no image.
-pub fn build_test_image(cache: &Cache, release: TestRelease, image: Option<PathBuf>) -> Result<TestImage> {
+pub fn build_test_image(
+    cache: &Cache,
+    release: TestRelease,
+    profile: BuildProfile,
+    image: Option<PathBuf>,
+) -> Result<TestImage> {
     let mut progress = Progress::start();
     let tools = ToolsTree::ensure(cache)?;
     progress.finish_step("tools tree");
-    let inputs = release.prepare_inputs(cache)?;
+    if release == TestRelease::Released && has_released_commit() {
+        let released = build_released_image(cache)?;
+        return Ok(TestImage {
+            image: released.image,
+            kube_binary: released.kubectl,
+            kubeboot_binary: released.kubeboot,
+            profile: BuildProfile::Shipped,
+            kubernetes_version: released.kubernetes_version,
+            tools,
+        });
+    }
+    let inputs = ReleaseInputs { source: release.prepare_source(cache)?, profile, ..ReleaseInputs::default() };
     let image = match image {
         Some(folder) => {
             let image = OsImage::from_folder(folder);
@@ -104,8 +126,15 @@ pub fn build_test_image(cache: &Cache, release: TestRelease, image: Option<PathB
     };
     let components = collect_components(cache, &inputs.source)?;
     let kube_binary = components.files.get("bin/kubectl").context("the components have no kubectl")?.clone();
-    let kubeboot_binary = build_kubeboot(cache)?;
-    Ok(TestImage { image, kube_binary, kubeboot_binary, kubernetes_version: components.kubernetes.version, tools })
+    let kubeboot_binary = build_kubeboot(cache, profile)?;
+    Ok(TestImage {
+        image,
+        kube_binary,
+        kubeboot_binary,
+        profile,
+        kubernetes_version: components.kubernetes.version,
+        tools,
+    })
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use model::release::manifest::OsImageInfo;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
-use crate::kubeboot_binary::build_kubeboot;
+use crate::kubeboot_binary::{BuildProfile, build_kubeboot};
 use crate::progress::Progress;
 use crate::release::{OS_LEVELS, ReleaseInputs, build_release};
 use crate::signing_keys::SigningKeyStore;
@@ -63,6 +63,8 @@ pub struct ImageInputs {
     pub options: ImageOptions,
     /// The kubeboot program. It is statically linked, because it also runs in the initrd.
     pub kubeboot: PathBuf,
+    /// How that program was compiled.
+    pub profile: BuildProfile,
     /// The factory release.
     pub release: PathBuf,
     /// The public keys that releases must be signed with, in the format of the image's `release-keys` file.
@@ -157,7 +159,8 @@ pub fn build_image_with_release(
     progress.finish_step(&format!("release {}", release.manifest.version));
     let image_inputs = ImageInputs {
         options: options.clone(),
-        kubeboot: build_kubeboot(cache)?,
+        kubeboot: build_kubeboot(cache, release_inputs.profile)?,
+        profile: release_inputs.profile,
         release: release.path,
         release_keys: SigningKeyStore::open(cache)?.public_keys()?,
     };
@@ -234,14 +237,19 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     }
     // The release inside is already compressed, and emulated machines read the rest at boot. So speed matters more
     // than size.
-    mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_EROFS", "-zlz4hc,4 -C65536 -Efragments,dedupe");
+    let is_shipped = inputs.profile == BuildProfile::Shipped;
+    mkosi
+        .env("SYSTEMD_REPART_MKFS_OPTIONS_EROFS", if is_shipped { "-zlz4hc,4 -C65536 -Efragments,dedupe" } else { "" });
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_VFAT", "-n ESP");
     mkosi.arg(format!("--image-version={}", inputs.options.version));
     mkosi.args(inputs.options.kernel_parameters.iter().map(|parameter| format!("--kernel-command-line={parameter}")));
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
     collect_mkosi_output(&output, folder)?;
-    check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?)
+    if is_shipped {
+        check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?)?;
+    }
+    Ok(())
 }
 
 /// Moves mkosi's results to where [`OsImage`] expects them.

@@ -12,30 +12,71 @@ use crate::{command, find_repository_root, host};
 /// Always given to cargo: without a target, it would use the flags for build scripts too.
 const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
-/// Builds kubeboot for machines: with the release profile, and linked statically, so that one binary runs in the
-/// initrd, in the image and in the static pods' image. Returns the file, which later builds do not change.
+/// How kubeboot is compiled and packed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum BuildProfile {
+    /// As users get it: small and reproducible.
+    #[default]
+    Shipped,
+    /// For trying an edit: compiled incrementally and without optimisation, and compressed weakly.
+    Quick,
+}
+
+/// Builds kubeboot for machines. It is linked statically, so that one binary runs in the initrd, in the image and in
+/// the static pods' image. Returns the file, which later builds do not change.
 ///
 /// # Errors
 /// It does not compile.
-pub fn build_kubeboot(cache: &Cache) -> Result<PathBuf> {
+pub fn build_kubeboot(cache: &Cache, profile: BuildProfile) -> Result<PathBuf> {
     host::ensure_packages(&["gcc", "libc6-dev"])?;
-    let lock = fs::File::create(cache.root().join("kubeboot-binary.lock"))
+    let name = match profile {
+        BuildProfile::Shipped => "kubeboot",
+        BuildProfile::Quick => "kubeboot-quick",
+    };
+    let lock = fs::File::create(cache.root().join(format!("{name}-binary.lock")))
         .context("Cannot create the lock of the kubeboot build")?;
     lock.lock().context("Cannot lock the kubeboot build")?;
     let key = compute_cache_key()?;
-    let entry = cache.get_or_create("kubeboot", &key, EntryCheck::Content, |folder| {
-        let target = cache.root().join("target");
-        // Cargo compares times. It would consider files up to date that another checkout compiled after this one was
-        // changed.
-        let mut clean = build_cargo_command(&target);
-        clean.args(["clean", "--quiet", "--release", "--workspace", "--target", TARGET_TRIPLE]);
-        command::run_command(&mut clean, "remove kubeboot's earlier build")?;
-        let built = compile_kubeboot(&target)?;
+    let entry = cache.get_or_create(name, &key, EntryCheck::Content, |folder| {
+        let built = match profile {
+            BuildProfile::Shipped => recompile_kubeboot(&cache.root().join("target"))?,
+            BuildProfile::Quick => compile_incrementally(cache)?,
+        };
         // Otherwise the cache would keep a binary of the changed sources under the key of the old ones.
         ensure!(compute_cache_key()? == key, "kubeboot's sources were changed while it was built. Fix: build again");
         fs::copy(&built, folder.join("kubeboot")).map(drop).with_context(|| format!("Cannot copy {}", built.display()))
     })?;
     Ok(entry.join("kubeboot"))
+}
+
+/// Returns a command for cargo that writes programs to `output`, and shares compiled libraries with the profile `tools`
+/// of this checkout's commands (`image/target.sh`).
+#[must_use]
+pub fn build_tools_cargo_command(cache: &Cache, output: &Path) -> Command {
+    let shared = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| cache.root().join("target"), PathBuf::from);
+    let mut cargo = Command::new("cargo");
+    cargo.env("CARGO_BUILD_BUILD_DIR", shared).env("CARGO_TARGET_DIR", output);
+    cargo
+}
+
+/// Compiles what has changed, and returns the path of the binary. Only the last step needs to know that the binary is
+/// static, so the libraries are those of the tests.
+fn compile_incrementally(cache: &Cache) -> Result<PathBuf> {
+    let output = cache.root().join("target.quick");
+    let mut build = build_tools_cargo_command(cache, &output);
+    build.current_dir(find_repository_root()).args(["rustc", "--quiet", "--locked", "--profile", "tools"]);
+    build.args(["--package", "kubeboot", "--bin", "kubeboot", "--", "-Cstrip=symbols"]);
+    command::run_command(build.args(STATIC_LINK_FLAGS.split(' ')), "compile kubeboot")?;
+    Ok(output.join("tools/kubeboot"))
+}
+
+/// Compiles the workspace's crates anew. Cargo compares times, so it would consider files up to date that another
+/// checkout compiled after this one was changed.
+fn recompile_kubeboot(target: &Path) -> Result<PathBuf> {
+    let mut clean = build_cargo_command(target);
+    clean.args(["clean", "--quiet", "--release", "--workspace", "--target", TARGET_TRIPLE]);
+    command::run_command(&mut clean, "remove kubeboot's earlier build")?;
+    compile_kubeboot(target)
 }
 
 /// Returns a cache key of everything that can change a byte of the binary. The lock file pins the dependencies.

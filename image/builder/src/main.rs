@@ -193,8 +193,8 @@ impl From<ReleaseArgs> for ReleaseInputs {
             lowest_allowed,
             needs_reboot,
             revoked_keys,
-            removed_apis: Vec::new(),
             signing_key,
+            ..Self::default()
         }
     }
 }

@@ -1,24 +1,33 @@
 //! Checks that need no machine: formatting, lints, unit tests, dependencies, and unit files.
 
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use image_builder::cache::Cache;
 use image_builder::components::{ComponentSource, collect_components, run_go_tests};
-use image_builder::kubeboot_binary::build_kubeboot;
+use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::release::{ReleaseInputs, build_release};
 use image_builder::{command, find_repository_root, host};
 use tempfile::TempDir;
 
-use crate::background::Build;
 use crate::summary::{RunSummary, TestCounts};
 use crate::timeout;
 use crate::transcript::take_last_lines;
 
+mod dependencies;
+mod linters;
 mod unit_files;
+
+/// What the options of a run mean for its checks.
+#[derive(Debug, Clone, Copy)]
+pub struct CheckOptions {
+    /// How the kubeboot is compiled that checks start.
+    pub profile: BuildProfile,
+    /// Whether the run has time for slow work.
+    pub is_long: bool,
+}
 
 /// A check and how to run it. It counts what it checked.
 pub struct Check {
@@ -29,22 +38,20 @@ pub struct Check {
     /// Whether the check needs the release's programs. Their first build takes long, so `--fast` leaves the check
     /// out.
     pub needs_release_programs: bool,
-    /// Builds a program that only this check needs. A run builds it in the background, and runs the check last.
-    pub build_tool: Option<Build>,
     /// Whether the results count as unit tests.
     counts_unit_tests: bool,
-    run: fn() -> Result<TestCounts>,
+    run: fn(CheckOptions) -> Result<TestCounts>,
 }
 
-const fn new_check(name: &'static str, run: fn() -> Result<TestCounts>) -> Check {
-    Check { name, is_long: false, needs_release_programs: false, build_tool: None, counts_unit_tests: false, run }
+const fn new_check(name: &'static str, run: fn(CheckOptions) -> Result<TestCounts>) -> Check {
+    Check { name, is_long: false, needs_release_programs: false, counts_unit_tests: false, run }
 }
 
-const fn new_unit_test_check(name: &'static str, run: fn() -> Result<TestCounts>) -> Check {
+const fn new_unit_test_check(name: &'static str, run: fn(CheckOptions) -> Result<TestCounts>) -> Check {
     Check { counts_unit_tests: true, ..new_check(name, run) }
 }
 
-/// Why a check could not run. It has neither passed nor failed.
+/// Why a check that needs something from outside could not run. It has neither passed nor failed.
 #[derive(Debug)]
 struct SkippedCheckError(&'static str);
 
@@ -65,17 +72,29 @@ pub(crate) const BUILD_TIMEOUT: Duration = Duration::from_secs(80 * 60);
 
 /// All checks, in the order in which they run.
 pub const CHECKS: &[Check] = &[
-    new_check("The code is formatted", check_formatting),
-    new_check("Clippy reports nothing", run_clippy),
-    new_unit_test_check("Every crate's own tests pass", run_unit_tests),
-    new_check("systemd accepts the unit files", unit_files::verify_unit_files),
-    new_unit_test_check("The Go code's own tests pass", run_go_unit_tests),
-    new_unit_test_check("OpenSSH's agent signs for admins", run_ssh_agent_tests),
-    new_unit_test_check("Other hosts reach pods only if a setting allows it", run_firewall_tests),
+    new_check("The code is formatted", linters::check_formatting),
+    new_check("shellcheck reports nothing", linters::run_shellcheck),
+    new_check("Clippy reports nothing", linters::run_clippy),
+    new_unit_test_check("Every crate's own tests pass", |_| run_unit_tests()),
+    new_check("systemd accepts the unit files", |_| unit_files::verify_unit_files()),
+    new_unit_test_check("OpenSSH's agent signs for admins", |_| run_ssh_agent_tests()),
+    new_unit_test_check("Other hosts reach pods only if a setting allows it", |_| run_firewall_tests()),
+    new_check(
+        "Dependencies have allowed licences and sources, and only one crypto provider",
+        dependencies::check_dependencies,
+    ),
+    new_check("Dependencies have no known vulnerabilities", dependencies::check_advisories),
+    new_unit_test_check("The Go code's own tests pass", |_| run_go_unit_tests()),
+    new_check("go vet reports nothing", linters::run_go_vet),
     Check {
         name: "Machines join a cluster with a real etcd and API server",
         needs_release_programs: true,
-        ..new_unit_test_check("", run_join_tests)
+        ..new_unit_test_check("", |_| run_join_tests())
+    },
+    Check {
+        name: "A rollout of 500 nodes keeps its order, its leases and its load on a real API server",
+        needs_release_programs: true,
+        ..new_unit_test_check("", |_| run_rollout_tests())
     },
     Check {
         name: "The agent withstands attacks from another network namespace",
@@ -90,79 +109,64 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "The mesh recovers from random faults with a hundred seeds",
         is_long: true,
-        ..new_unit_test_check("", simulate_many_seeds)
+        ..new_unit_test_check("", |_| simulate_many_seeds())
     },
     Check {
         name: "The mesh recovers from random faults with two thousand nodes",
         is_long: true,
-        ..new_unit_test_check("", simulate_large_mesh)
+        ..new_unit_test_check("", |_| simulate_large_mesh())
     },
     Check {
         name: "Five thousand nodes form a mesh within its limits",
         is_long: true,
-        ..new_unit_test_check("", measure_large_mesh)
+        ..new_unit_test_check("", |_| measure_large_mesh())
     },
     Check {
         name: "Every binary of the release is the same when built again without caches",
         is_long: true,
         needs_release_programs: true,
-        ..new_check("", check_reproducible_build)
+        ..new_check("", |_| check_reproducible_build())
     },
-    Check {
-        name: "Dependencies have allowed licences and sources, and only one crypto provider",
-        build_tool: Some(|| install_cargo_deny().map(drop)),
-        ..new_check("", check_dependencies)
-    },
-    Check {
-        name: "Dependencies have no known vulnerabilities",
-        build_tool: Some(|| install_cargo_deny().map(drop)),
-        ..new_check("", check_advisories)
-    },
-    Check {
-        name: "Fuzzing finds no fault in the parsers of untrusted input",
-        build_tool: Some(build_fuzzers),
-        ..new_check("", run_fuzzers)
-    },
+    Check { is_long: true, ..new_check("Fuzzing finds no fault in the parsers of untrusted input", |_| run_fuzzers()) },
+    Check { is_long: true, ..new_unit_test_check("The mutation tool's own tests pass", |_| test_mutation_tool()) },
 ];
 
 const ONE_PASSED: TestCounts = TestCounts { passed: 1, failed: 0 };
 
-/// Runs the checks, prints a line for each, and adds their results to `summary`. Returns how long they took.
-pub fn run_checks(checks: &[&Check], summary: &mut RunSummary) -> Duration {
-    let run_start = Instant::now();
-    for check in checks {
-        let start = Instant::now();
-        let build = if check.needs_release_programs {
-            timeout::run_with_timeout(BUILD_TIMEOUT, "", build_release_programs)
-        } else {
-            Ok(())
-        };
-        let limit = if check.is_long { LONG_CHECK_TIMEOUT } else { CHECK_TIMEOUT };
-        let result = build.and_then(|()| timeout::run_with_timeout(limit, "", check.run));
-        let (count, outcome, text) = match result {
-            Ok(count) if count.failed == 0 => (count, "pass", String::new()),
-            Ok(count) => (count, "FAIL", format!("\n       {count}")),
-            Err(error) if error.is::<SkippedCheckError>() => {
-                summary.not_checked.push(format!("{:?} ({error})", check.name));
-                (TestCounts::default(), "skip", format!(": {error}"))
-            }
-            Err(error) => {
-                let text = format!("\n{error:#}").replace('\n', "\n       ");
-                (TestCounts { passed: 0, failed: 1 }, "FAIL", text)
-            }
-        };
-        println!("[{outcome}] {:>4} s  {}{text}", start.elapsed().as_secs(), check.name);
-        *(if check.counts_unit_tests { &mut summary.unit_tests } else { &mut summary.checks }) += count;
-    }
-    run_start.elapsed()
+/// Runs a check, prints a line, and adds its result to `summary`. Returns whether it passed.
+pub fn run_check(check: &'static Check, options: CheckOptions, summary: &mut RunSummary) -> bool {
+    let start = Instant::now();
+    let build = if check.needs_release_programs {
+        timeout::run_with_timeout(BUILD_TIMEOUT, "", move || build_release_programs(options.profile))
+    } else {
+        Ok(())
+    };
+    let build_duration = start.elapsed();
+    let limit = if options.is_long || check.is_long { LONG_CHECK_TIMEOUT } else { CHECK_TIMEOUT };
+    let result = build.and_then(|()| timeout::run_with_timeout(limit, "", move || (check.run)(options)));
+    let (count, outcome, text) = match result {
+        Ok(count) if count.failed == 0 => (count, "pass", String::new()),
+        Ok(count) => (count, "FAIL", format!("\n       {count}")),
+        Err(error) if error.is::<SkippedCheckError>() => {
+            summary.add_not_run(check.name, &error.to_string());
+            (TestCounts::default(), "skip", format!(": {error}"))
+        }
+        Err(error) => {
+            let text = format!("\n{error:#}").replace('\n', "\n       ");
+            (TestCounts { passed: 0, failed: 1 }, "FAIL", text)
+        }
+    };
+    println!("[{outcome}] {:>4} s  {}{text}", (start.elapsed() - build_duration).as_secs(), check.name);
+    *(if check.counts_unit_tests { &mut summary.unit_tests } else { &mut summary.checks }) += count;
+    outcome == "pass"
 }
 
 /// Builds the programs that some checks need, so that the build does not count towards their time.
-fn build_release_programs() -> Result<()> {
+fn build_release_programs(profile: BuildProfile) -> Result<()> {
     let cache = Cache::open()?;
     // kubeboot's build ends with link-time optimisation, which uses one processor.
     std::thread::scope(|scope| {
-        let kubeboot = scope.spawn(|| build_kubeboot(&cache));
+        let kubeboot = scope.spawn(|| build_kubeboot(&cache, profile));
         collect_components(&cache, &ComponentSource::default())?;
         kubeboot.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map(drop)
     })
@@ -174,37 +178,27 @@ fn cargo_command(arguments: &[&str]) -> Command {
     cargo
 }
 
-fn check_formatting() -> Result<TestCounts> {
-    command::run_command(&mut cargo_command(&["fmt", "--all", "--check"]), "check the formatting").map(|()| ONE_PASSED)
-}
-
-fn run_clippy() -> Result<TestCounts> {
-    // With the profile of this program, macros and C libraries are not built again.
-    let mut clippy = cargo_command(&["clippy", "--quiet", "--locked", "--profile", "tools", "--workspace"]);
-    clippy.args(["--all-targets", "--", "-D", "warnings"]);
-    command::run_command(&mut clippy, "check the code with clippy").map(|()| ONE_PASSED)
+/// Compiles the libraries that the unit tests and clippy need.
+///
+/// # Errors
+/// Something does not compile. All that does not depend on it is compiled anyway.
+pub fn compile_libraries() -> Result<()> {
+    let results = ["build", "clippy"].map(|subcommand| {
+        let mut cargo = cargo_command(&[subcommand, "--quiet", "--locked", "--profile", "tools", "--workspace"]);
+        command::run_command(cargo.args(["--tests", "--keep-going"]), "compile the tests")
+    });
+    results.into_iter().collect()
 }
 
 fn run_unit_tests() -> Result<TestCounts> {
     // Tests read a partition table, and create and unpack volumes.
     host::ensure_packages(&["fdisk", "mtools", "xorriso"])?;
     // This program was built with the same profile, so its libraries are not built again.
-    let mut count = run_cargo_tests(&mut cargo_command(&[
-        "test",
-        "--locked",
-        "--profile",
-        "tools",
-        "--workspace",
-        "--no-fail-fast",
-    ]))?;
-    // The mutation tests are a workspace of their own.
-    count += run_cargo_tests(&mut cargo_command(&[
-        "test",
-        "--locked",
-        "--manifest-path",
-        "qemu-tests/mutations/Cargo.toml",
-    ]))?;
-    Ok(count)
+    run_cargo_tests(&mut cargo_command(&["test", "--locked", "--profile", "tools", "--workspace", "--no-fail-fast"]))
+}
+
+fn test_mutation_tool() -> Result<TestCounts> {
+    run_cargo_tests(&mut cargo_command(&["test", "--locked", "--manifest-path", "qemu-tests/mutations/Cargo.toml"]))
 }
 
 /// Runs the tests of the Go modules. Each group of modules that has tests counts as one test.
@@ -225,7 +219,8 @@ fn run_ignored_tests_in(profile: &str, selection: &[&str], variables: &[(&str, &
     // tests that pass, because it may contain a report.
     cargo
         .args(selection)
-        .args(["--", "--ignored", "--show-output", "--test-threads=1"])
+        .args((!selection.contains(&"--")).then_some("--"))
+        .args(["--ignored", "--show-output", "--test-threads=1"])
         .envs(variables.iter().copied());
     let count = run_cargo_tests(&mut cargo)?;
     ensure!(count.passed + count.failed > 0, "no ignored test matches {}", selection.join(" "));
@@ -260,25 +255,33 @@ impl ReleasePrograms {
     }
 }
 
+const ROLLOUT_TESTS: &str = "::real::rollouts::";
+
 fn run_join_tests() -> Result<TestCounts> {
     host::ensure_packages(&["e2fsprogs"])?;
     let programs = ReleasePrograms::link_programs(&Cache::open()?)?;
-    run_ignored_tests(&["--lib", "::real::"], &programs.environment_variables())
+    run_ignored_tests(&["--lib", "--", "::real::", "--skip", ROLLOUT_TESTS], &programs.environment_variables())
 }
 
-fn run_attack_tests() -> Result<TestCounts> {
-    run_namespace_tests("server::tests::agent::")
+fn run_rollout_tests() -> Result<TestCounts> {
+    let programs = ReleasePrograms::link_programs(&Cache::open()?)?;
+    run_ignored_tests(&["--lib", "--", ROLLOUT_TESTS], &programs.environment_variables())
 }
 
-fn run_control_plane_loss_tests() -> Result<TestCounts> {
-    run_namespace_tests("balancer::tests::loss::")
+fn run_attack_tests(options: CheckOptions) -> Result<TestCounts> {
+    run_namespace_tests("server::tests::agent::", options.profile)
+}
+
+fn run_control_plane_loss_tests(options: CheckOptions) -> Result<TestCounts> {
+    run_namespace_tests("balancer::tests::loss::", options.profile)
 }
 
 /// Runs tests that create network namespaces. They also get the release's kubeboot.
-fn run_namespace_tests(test: &str) -> Result<TestCounts> {
+fn run_namespace_tests(test: &str, profile: BuildProfile) -> Result<TestCounts> {
     host::ensure_packages(&["iproute2", "util-linux"])?;
     let cache = Cache::open()?;
-    let (programs, kubeboot) = (ReleasePrograms::link_programs(&cache)?, build_kubeboot(&cache)?.display().to_string());
+    let (programs, kubeboot) =
+        (ReleasePrograms::link_programs(&cache)?, build_kubeboot(&cache, profile)?.display().to_string());
     let variables = [&programs.environment_variables()[..], &[("KUBEBOOT", &kubeboot)]].concat();
     run_ignored_tests(&["--lib", test], &variables)
 }
@@ -368,56 +371,12 @@ fn count_results(text: &str) -> TestCounts {
     count
 }
 
-fn build_fuzzers() -> Result<()> {
-    run_fuzz_script("--build-only", "build the fuzz targets")
-}
-
 /// Runs each fuzz target for five seconds. To run them for longer: `init/fuzz/run SECONDS`.
 fn run_fuzzers() -> Result<TestCounts> {
-    run_fuzz_script("5", "fuzz the parsers").map(|()| ONE_PASSED)
-}
-
-fn run_fuzz_script(argument: &str, purpose: &str) -> Result<()> {
     // libFuzzer is written in C++.
     host::ensure_packages(&["g++"])?;
-    command::run_command(Command::new(find_repository_root().join("init/fuzz/run")).arg(argument), purpose)
-}
-
-fn check_dependencies() -> Result<TestCounts> {
-    run_cargo_deny(&["bans", "licenses", "sources"])
-}
-
-fn check_advisories() -> Result<TestCounts> {
-    let mut fetch = Command::new(install_cargo_deny()?);
-    let fetched = command::run_command(
-        fetch.current_dir(find_repository_root()).args(["fetch", "db"]),
-        "fetch the advisory database",
-    );
-    if fetched.is_err() {
-        return Err(SkippedCheckError("the advisory database can't be reached").into());
-    }
-    run_cargo_deny(&["advisories"])
-}
-
-fn run_cargo_deny(checks: &[&str]) -> Result<TestCounts> {
-    let mut check = Command::new(install_cargo_deny()?);
-    check
-        .current_dir(find_repository_root())
-        .args(["--offline", "--workspace", "check", "--hide-inclusion-graph"])
-        .args(checks);
-    command::run_command(&mut check, &format!("check the dependencies' {}", checks.join(", "))).map(|()| ONE_PASSED)
-}
-
-/// Returns the path of cargo-deny, which is installed into the cache if necessary.
-fn install_cargo_deny() -> Result<PathBuf> {
-    let root = Cache::open()?.root().join("cargo-tools");
-    let deny = root.join("bin/cargo-deny");
-    if !deny.is_file() {
-        // Optimising it takes minutes, and it runs for a second.
-        let mut install = cargo_command(&["install", "--debug", "--quiet", "--locked", "cargo-deny", "--root"]);
-        command::run_command(install.arg(&root).env("CARGO_PROFILE_DEV_DEBUG", "false"), "install cargo-deny")?;
-    }
-    Ok(deny)
+    let mut fuzz = Command::new(find_repository_root().join("init/fuzz/run"));
+    command::run_command(fuzz.arg("5"), "fuzz the parsers").map(|()| ONE_PASSED)
 }
 
 /// Rebuilds the Go programs without Go's cache, and kubeboot with its libraries in an empty folder. This takes

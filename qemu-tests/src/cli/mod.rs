@@ -8,42 +8,61 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
 use image_builder::cache::Cache;
-use image_builder::command::capture_output;
 use image_builder::find_repository_root;
+use image_builder::kubeboot_binary::BuildProfile;
 use test_run::{TestRun, check_prerequisites, run_checks_and_scenarios};
 
 use crate::random::{SeededRandom, generate_seed};
-use crate::runner::ScenarioJob;
+use crate::runner::{Deadline, ScenarioJob};
 use crate::scenario::{Scenario, Schedule};
 use crate::scenarios::{self, POWER_CUT_SCENARIO};
-use crate::summary::TestCounts;
+use crate::summary::{RunSummary, TestCounts};
 use crate::test_image::TestRelease;
-use crate::{benchmark, checks, conformance};
+use crate::{benchmark, checks, conformance, git};
 
+mod extras;
+mod long_run;
+mod prepare;
 mod test_run;
 
 /// Tests kubeboot: the code, and the image on virtual machines
 ///
 /// Machines run in user-mode Linux if it has what the scenario needs, otherwise in QEMU. As many run at once as
-/// processors and memory allow. The first run builds everything (half an hour on two cores); later runs build
-/// only what changed.
+/// processors and memory allow. The first run builds everything; later runs build only what changed.
 ///
-/// A run includes the scenarios that matter most to users. Its seed selects further ones for the remaining time, and
-/// the run prints the seed. A run that is late, such as the first on a small computer, skips all but a few scenarios,
-/// and may skip fuzzing and the checks of dependencies. It names what it skips, and does not fail because of that.
+/// Every run has the core, and fails if a part of it can't run: linters, unit tests, the tests with a real API server,
+/// and the scenarios that matter most to users. Extras follow while there is time: first those about the paths that
+/// changed, then others by the seed. The last lines name what did not run.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "qemu-tests/run", after_help = EXAMPLES)]
 pub struct CliOptions {
     /// Run only checks that need no machine
     #[arg(long, conflicts_with = "long")]
     fast: bool,
-    /// Run every scenario and the slow checks: builds without caches, an older Kubernetes, official binaries, twenty
-    /// power cuts
+    /// Run every scenario and the slow checks: builds without caches, an older Kubernetes, official binaries, fuzzing,
+    /// twenty power cuts. What has passed in an unfinished run with the same sources is not repeated
     #[arg(long)]
     long: bool,
-    /// Run only checks and scenarios whose name contains this, ignoring case; may be given several times
+    /// With --long: start nothing after this many minutes, except the core. The next run continues there
+    #[arg(long, value_name = "N", requires = "long")]
+    minutes: Option<u32>,
+    /// With --long: forget what has passed, and begin anew
+    #[arg(long, requires = "long")]
+    restart: bool,
+    /// Run only checks and scenarios whose name contains this, ignoring case; may be given several times. They get a
+    /// kubeboot that is compiled incrementally
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
+    /// With --only: test kubeboot as it is shipped, as every other run does
+    #[arg(long)]
+    shipped: bool,
+    /// Test nothing, but build all that is slow and that no edit changes; with --only or --long, also what those
+    /// scenarios need
+    #[arg(long, conflicts_with_all = ["fast", "bench", "mutations", "conformance", "list"])]
+    prepare: bool,
+    /// Choose extras by the paths that differ from this commit [default: the upstream branch, or else the last change]
+    #[arg(long, value_name = "COMMIT")]
+    since: Option<String>,
     /// Seed of every random choice, including which scenarios run; with --only, the seed of the selected scenarios.
     /// By default, a whole run uses the hash of the checkout, so that every run of one commit makes the same
     /// choices
@@ -71,11 +90,16 @@ pub struct CliOptions {
     /// List the names of what would run, one per line; with --seed, what that seed selects
     #[arg(long)]
     list: bool,
+    /// The paths by which extras are chosen.
+    #[arg(skip)]
+    changed_paths: BTreeSet<String>,
 }
 
 const EXAMPLES: &str = "\
 Examples:
   ./qemu-tests/run                                everything that a change must pass
+  ./qemu-tests/run --prepare                      the slow builds, first on a new computer
+  ./qemu-tests/run --long --minutes 60            the next hour of everything
   ./qemu-tests/run --fast                         without machines
   ./qemu-tests/run --list --long                  every name
   ./qemu-tests/run --seed 7                       the scenarios that seed 7 selects, with the same choices
@@ -109,13 +133,8 @@ enum Benchmark {
     Ready,
 }
 
-/// How many minutes of sampled scenarios a run includes, measured on one of two busy processors. On two cores, a
-/// run with a warm cache should take 45 minutes; its last lines say how long it took.
-const SAMPLED_SCENARIO_MINUTES: u32 = 14;
-
-/// A run skips what would end later than this after its start, as on a slow host or with empty caches. The aim for a
-/// whole run is 70 minutes, and the scenarios that it never skips may still follow.
-const SKIP_DEADLINE: Duration = Duration::from_secs(55 * 60);
+/// A run leaves out the extras that would end later than this after its start, as on a slow host or with empty caches.
+const EXTRAS_DEADLINE: Duration = Duration::from_secs(40 * 60);
 
 /// How many power cuts a run makes: normally, and with `--long`.
 const POWER_CUT_COUNTS: (usize, usize) = (3, 20);
@@ -136,6 +155,7 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
         );
     }
     options.validate_names()?;
+    let options = &CliOptions { changed_paths: options.list_changed_paths()?, ..options.clone() };
     if options.list {
         // Ignores errors: the reader may have closed the pipe, as `head` does.
         let _ = std::io::stdout().write_all(options.list_names().as_bytes());
@@ -154,13 +174,16 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
     }
     let seed = options.chosen_seed()?;
     let jobs = if options.fast { Vec::new() } else { options.create_jobs(seed) };
+    if options.prepare {
+        return prepare::prepare(options, &jobs).map(|()| true);
+    }
     if !jobs.is_empty() {
         // Checked before the other checks, which take minutes.
         check_prerequisites()?;
         println!("seed {seed}");
     }
     let summary = run_checks_and_scenarios(options, seed, jobs)?;
-    if summary.total() == TestCounts::default() && summary.not_checked.is_empty() {
+    if summary.total() == TestCounts::default() && summary.not_run.contains_key(test_run::UNSUPPORTED) {
         bail!("no selected scenario can run on this kind of machine. Fix: leave --backend out");
     }
     println!("{summary}");
@@ -173,6 +196,18 @@ impl CliOptions {
     fn chosen_seed(&self) -> Result<u64> {
         let checkout_seed = || read_tree_hash().filter(|_| self.only.is_empty() && !self.long);
         self.seed.or_else(checkout_seed).map_or_else(generate_seed, Ok)
+    }
+
+    fn list_changed_paths(&self) -> Result<BTreeSet<String>> {
+        let Some(commit) = &self.since else { return Ok(git::list_recently_changed_paths()) };
+        git::list_changed_paths(commit)
+            .with_context(|| format!("the checkout has no commit {commit:?}. Fix: give --since one from git log"))
+    }
+
+    /// Only tests that are named get the quick build. `--conformance` takes names too, but of upstream's tests.
+    fn profile(&self) -> BuildProfile {
+        let is_quick = !self.only.is_empty() && !self.shipped && !self.long && self.conformance.is_none();
+        if is_quick { BuildProfile::Quick } else { BuildProfile::Shipped }
     }
 
     /// Whether one of the names given with `--only` is part of this name.
@@ -195,31 +230,39 @@ impl CliOptions {
         if !self.only.is_empty() {
             return all.into_iter().filter(|scenario| self.selects_name(scenario.name)).collect();
         }
-        let sample = sample_scenarios(&all, seed, SAMPLED_SCENARIO_MINUTES);
-        let is_selected =
-            |scenario: &&Scenario| self.long || scenario.schedule.is_core() || sample.contains(scenario.name);
-        all.into_iter().filter(is_selected).collect()
+        let (core, others): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|scenario| scenario.schedule == Schedule::Core);
+        [core, if self.long { others } else { extras::choose_extras(&self.changed_paths, seed) }].concat()
     }
 
-    /// Adds to `not_run` what a run without `--only` and `--long` leaves out.
-    fn report_left_out(&self, seed: u64, not_run: &mut Vec<String>) {
+    /// Adds to `summary` what a run without `--only` and `--long` leaves out.
+    fn report_left_out(&self, seed: u64, summary: &mut RunSummary) {
         if !self.only.is_empty() || self.long {
             return;
         }
-        let checks = checks::CHECKS.iter().filter(|check| !self.selects_check(check)).count();
-        let (all, selected) = (scenarios::list_all(), self.selected_scenarios(seed));
-        let long_only = all.iter().filter(|scenario| scenario.schedule == Schedule::LongRunsOnly).count();
         if self.fast {
-            not_run.push(format!("{} scenarios and {checks} checks (--fast)", all.len()));
-        } else {
-            not_run.push(format!("{} scenarios that the seed did not select", all.len() - selected.len() - long_only));
-            not_run.push(format!("{long_only} scenarios and {checks} checks that need --long"));
+            return summary.add_not_run("every scenario, and the checks that need the release's programs", "of --fast");
+        }
+        for check in checks::CHECKS.iter().filter(|check| !self.selects_check(check)) {
+            summary.add_not_run(check.name, "they need --long");
+        }
+        let selected = self.selected_scenarios(seed);
+        for scenario in scenarios::list_all() {
+            if scenario.schedule == Schedule::LongRunsOnly {
+                summary.add_not_run(scenario.name, "they need --long");
+            } else if !selected.iter().any(|other| other.name == scenario.name) {
+                summary.add_not_run(scenario.name, "other extras were chosen");
+            }
         }
     }
 
-    /// Returns the deadline of a run that started at `start`. A run with `--only` or `--long` skips nothing.
-    fn skip_deadline(&self, start: Instant) -> Option<Instant> {
-        (self.only.is_empty() && !self.long).then(|| start + SKIP_DEADLINE)
+    /// Returns the deadline of a run that started at `start`.
+    fn deadline(&self, start: Instant) -> Deadline {
+        match self.minutes {
+            Some(minutes) => Deadline::StartBy(start + Duration::from_secs(60) * minutes),
+            None if self.only.is_empty() && !self.long => Deadline::EndBy(start + EXTRAS_DEADLINE),
+            None => Deadline::Never,
+        }
     }
 
     /// Returns an error if a name given with `--only` is not part of any name.
@@ -251,9 +294,8 @@ impl CliOptions {
         };
         for scenario in selected {
             let schedule = match scenario.schedule {
-                Schedule::Always => "each run",
-                Schedule::UnlessLate(_) => "each run that is not late",
-                Schedule::Sampled(_) => "if the seed selects it",
+                Schedule::Core => "each run",
+                Schedule::Extra(_) => "if a changed path or the seed selects it",
                 Schedule::LongRunsOnly => "--long",
             };
             lines += &format!("{} ({schedule})\n", scenario.name);
@@ -290,30 +332,7 @@ fn run_mutation_tests(count: usize, seed: u64) -> Result<bool> {
 
 /// Returns 32 bits of git's hash of the committed files.
 fn read_tree_hash() -> Option<u64> {
-    let mut git = std::process::Command::new("git");
-    git.args(["rev-parse", "HEAD^{tree}"]).current_dir(find_repository_root());
-    let hash = capture_output(&mut git, "read the hash of the committed files").ok()?;
-    u64::from_str_radix(hash.get(..8)?, 16).ok()
-}
-
-/// Returns the names of the scenarios that a seed selects. The seed determines the order, and each scenario that
-/// fits into the remaining minutes is selected.
-fn sample_scenarios(all: &[&'static Scenario], seed: u64, mut minutes: u32) -> BTreeSet<&'static str> {
-    let mut order = all.to_vec();
-    order.retain(|scenario| matches!(scenario.schedule, Schedule::Sampled(_)));
-    // The longest scenarios fit only in the first place, so the scenarios take that place in turn.
-    if let Some(first) = seed.checked_rem(order.len() as u64).and_then(|index| usize::try_from(index).ok()) {
-        order.swap(0, first);
-        SeededRandom::new(seed).shuffle(&mut order[1..]);
-    }
-    let fits = |scenario: &&Scenario| match scenario.schedule {
-        Schedule::Sampled(duration) if duration <= minutes => {
-            minutes -= duration;
-            true
-        }
-        _ => false,
-    };
-    order.into_iter().filter(fits).map(|scenario| scenario.name).collect()
+    u64::from_str_radix(git::resolve_revision("HEAD^{tree}")?.get(..8)?, 16).ok()
 }
 
 /// Whether `name` contains `part`, ignoring case.
@@ -366,36 +385,38 @@ mod tests {
     }
 
     #[test]
-    fn same_seed_repeats_the_run_and_every_scenario_is_selected() {
-        let select = |seed: u64| -> Vec<_> {
-            let jobs = parse(&["--seed", &seed.to_string()]).create_jobs(seed);
-            jobs.iter().map(|job| (job.scenario.name, job.seed)).collect()
-        };
-        assert_eq!(select(7), select(7));
-        assert_ne!(select(7), select(8));
-        let list_names = |matches: fn(Schedule) -> bool| -> BTreeSet<_> {
-            scenarios::list_all()
-                .iter()
-                .filter(|scenario| matches(scenario.schedule))
-                .map(|scenario| scenario.name)
-                .collect()
-        };
-        let always = list_names(|schedule| matches!(schedule, Schedule::Always | Schedule::UnlessLate(_)));
-        let mut missing = list_names(|schedule| matches!(schedule, Schedule::Sampled(_)));
-        for seed in 0..100 {
-            let names: BTreeSet<_> = select(seed).into_iter().map(|(name, _)| name).collect();
-            assert!(always.iter().all(|name| names.contains(name)), "{names:?}");
-            missing.retain(|name| !names.contains(name));
+    fn every_run_has_the_core_and_names_all_that_it_leaves_out() {
+        for seed in 0..20 {
+            let (options, mut summary) = (parse(&[]), RunSummary::default());
+            let run: BTreeSet<_> = options.create_jobs(seed).iter().map(|job| job.scenario.name).collect();
+            options.report_left_out(seed, &mut summary);
+            for scenario in scenarios::list_all() {
+                let is_named = summary.not_run.values().any(|names| names.contains(&scenario.name));
+                assert_ne!(run.contains(scenario.name), is_named, "{}", scenario.name);
+                assert!(!is_named || scenario.schedule != Schedule::Core, "{}", scenario.name);
+            }
         }
-        assert!(missing.is_empty(), "none of a hundred seeds selects {missing:?}");
     }
 
     #[test]
-    fn named_and_long_runs_have_no_deadline() {
+    fn named_and_long_runs_have_a_deadline_only_if_asked() {
         let start = Instant::now();
-        assert_eq!(parse(&[]).skip_deadline(start), Some(start + SKIP_DEADLINE));
-        assert_eq!(parse(&["--long"]).skip_deadline(start), None);
-        assert_eq!(parse(&["--only", "preflight"]).skip_deadline(start), None);
+        assert_eq!(parse(&[]).deadline(start), Deadline::EndBy(start + EXTRAS_DEADLINE));
+        assert_eq!(parse(&["--long"]).deadline(start), Deadline::Never);
+        assert_eq!(parse(&["--only", "preflight"]).deadline(start), Deadline::Never);
+        let end = start + Duration::from_secs(120);
+        assert_eq!(parse(&["--long", "--minutes", "2"]).deadline(start), Deadline::StartBy(end));
+    }
+
+    #[test]
+    fn only_named_tests_get_the_quick_build() {
+        assert_eq!(parse(&["--only", "preflight"]).profile(), BuildProfile::Quick);
+        for arguments in
+            ["", "--long", "--bench ready", "--only a --shipped", "--only a --long", "--conformance --only a"]
+        {
+            let arguments: Vec<_> = arguments.split_whitespace().collect();
+            assert_eq!(parse(&arguments).profile(), BuildProfile::Shipped, "{arguments:?}");
+        }
     }
 
     #[test]

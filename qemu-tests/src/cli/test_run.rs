@@ -1,4 +1,4 @@
-//! The order of a run: checks, images, machines, and the checks whose tools were built meanwhile.
+//! The order of a run: checks beside the builds, the core's scenarios, the other scenarios, and the slow checks.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::components::build_conformance_tests;
-use image_builder::host;
+use image_builder::{find_repository_root, host};
 
-use super::{BackendKind, CliOptions};
-use crate::background::{BackgroundBuilds, Build};
+use super::long_run::LongRunRecord;
+use super::{BackendKind, CliOptions, prepare};
+use crate::checks::{Check, CheckOptions};
 use crate::cleanup::CleanupProcess;
 use crate::lab::{Lab, Labs};
 use crate::machine::Backend;
 use crate::qemu::QemuBackend;
-use crate::runner::{self, HostCapacity, ScenarioJob};
+use crate::runner::{self, Deadline, HostCapacity, JobOutcome, ScenarioJob};
+use crate::scenario::Schedule;
 use crate::summary::RunSummary;
 use crate::test_image::{TestRelease, build_test_image};
 use crate::uml::{self, Uml};
@@ -30,11 +32,12 @@ const MIN_SHM_FOR_DISKS: u64 = 8 << 30;
 const MIN_FREE_CACHE: (u64, u64) = (4 << 30, 20 << 30);
 
 /// The highest median of founders' time until Ready, as a multiple of the time until kubeboot's first unit in the same
-/// boot. A slow host lengthens both. Single boots were measured at 3 to 8, and one in QEMU at 18.
+/// boot. A slow host lengthens both. Most boots have 3 to 8, and one in QEMU may have 18.
 const MAX_BOOT_TIME_RATIO: f64 = 20.0;
 
-/// How long the checks' tools take to build beside machines, if no cache has them.
-const TOOL_BUILD_TIME: Duration = Duration::from_secs(15 * 60);
+/// Reasons why a test was not run.
+pub(super) const UNSUPPORTED: &str = "this kind of machine can't run them";
+const TOO_LATE: &str = "the run would take too long";
 
 /// Returns an error unless this process is allowed to run machines and the cache has enough free space.
 pub(super) fn check_prerequisites() -> Result<()> {
@@ -54,86 +57,124 @@ pub(super) fn check_prerequisites() -> Result<()> {
     Ok(())
 }
 
-/// Runs the checks that need no tool of their own, the scenarios, and the other checks. The tools, and before them
-/// user-mode Linux, are built in the background. If the tools' turn comes too late, their checks are skipped.
-pub(super) fn run_checks_and_scenarios(options: &CliOptions, seed: u64, jobs: Vec<ScenarioJob>) -> Result<RunSummary> {
-    let deadline = options.skip_deadline(Instant::now());
-    let (first_checks, last_checks): (Vec<_>, Vec<_>) = checks::CHECKS
-        .iter()
-        .filter(|check| options.selects_check(check))
-        .partition(|check| check.build_tool.is_none());
-    let mut builds: Vec<Build> = Vec::new();
-    if !jobs.is_empty() && options.backend != Some(BackendKind::Qemu) {
-        builds.push(|| uml::kernel::get_or_build().map(drop));
+/// The results of a run so far.
+struct Results {
+    summary: RunSummary,
+    /// Only a run with `--long` has one.
+    record: Option<LongRunRecord>,
+}
+
+impl Results {
+    fn add_pass(&self, name: &str) {
+        self.record.iter().for_each(|record| record.add_pass(name));
     }
-    let tool_builds = last_checks.iter().filter_map(|check| check.build_tool).collect();
-    let mut summary = RunSummary::default();
-    options.report_left_out(seed, &mut summary.not_run);
-    let mut builds = BackgroundBuilds::start(builds, tool_builds, deadline.map(|end| end - TOOL_BUILD_TIME));
-    let mut duration = checks::run_checks(&first_checks, &mut summary);
-    if !jobs.is_empty() {
-        run_scenarios(options, jobs, deadline, &mut builds, &mut summary)?;
-    }
-    builds.wait();
-    if builds.has_skipped_optional() {
-        for check in &last_checks {
-            println!("[skip]         {}: the run would take too long", check.name);
+
+    fn add_outcome(&mut self, job: ScenarioJob, outcome: JobOutcome) {
+        match outcome {
+            JobOutcome::Passed => {
+                self.summary.scenarios.passed += 1;
+                self.add_pass(job.scenario.name);
+            }
+            JobOutcome::Failed => self.summary.scenarios.failed += 1,
+            JobOutcome::TooLate => self.summary.add_not_run(job.scenario.name, TOO_LATE),
         }
-        summary.not_run.push(format!("{} checks, because the run would take too long", last_checks.len()));
-    } else {
-        duration += checks::run_checks(&last_checks, &mut summary);
     }
-    summary.durations.insert(0, format!("checks {} s", duration.as_secs()));
+
+    /// Runs the checks, and returns how long they took.
+    fn run_checks(&mut self, options: &CliOptions, checks: Vec<&'static Check>, deadline: Deadline) -> Duration {
+        let (start, options) = (Instant::now(), CheckOptions { profile: options.profile(), is_long: options.long });
+        for check in checks {
+            if check.is_long && !deadline.allows(Schedule::LongRunsOnly, Instant::now()) {
+                self.summary.add_not_run(check.name, TOO_LATE);
+            } else if checks::run_check(check, options, &mut self.summary) {
+                self.add_pass(check.name);
+            }
+        }
+        start.elapsed()
+    }
+}
+
+/// Runs the selected checks and these scenarios.
+pub(super) fn run_checks_and_scenarios(
+    options: &CliOptions,
+    seed: u64,
+    mut jobs: Vec<ScenarioJob>,
+) -> Result<RunSummary> {
+    let (start, is_whole) = (Instant::now(), options.only.is_empty());
+    let deadline = options.deadline(start);
+    let mut checks: Vec<_> = checks::CHECKS.iter().filter(|check| options.selects_check(check)).collect();
+    let mut results = Results { summary: RunSummary::default(), record: open_record(options)? };
+    if let Some(record) = results.record.as_mut().filter(|_| is_whole) {
+        let selected = checks.len() + jobs.len();
+        checks.retain(|check| !record.claim_pass(check.name));
+        jobs.retain(|job| !record.claim_pass(job.scenario.name));
+        println!("{} of {selected} tests have passed before with these sources", selected - checks.len() - jobs.len());
+    }
+    options.report_left_out(seed, &mut results.summary);
+    let (last_checks, first_checks) = checks.into_iter().partition(|check| check.is_long);
+    let mut builds = prepare::start_builds(options, &jobs);
+    let mut duration = results.run_checks(options, first_checks, deadline);
+    // A nice value counts only within a session, and each machine of user-mode Linux has its own. It would lose half
+    // of its processor to a build.
+    builds.wait();
+    if !jobs.is_empty() {
+        run_scenarios(options, jobs, deadline, &mut results)?;
+    }
+    duration += results.run_checks(options, last_checks, deadline);
+    let Results { mut summary, record } = results;
+    let is_complete = is_whole && summary.total().failed == 0 && !summary.not_run.contains_key(TOO_LATE);
+    record.filter(|_| is_complete).map(|mut record| record.clear()).transpose()?;
+    summary
+        .durations
+        .splice(0..0, [format!("{} s in all", start.elapsed().as_secs()), format!("checks {} s", duration.as_secs())]);
     Ok(summary)
 }
 
-/// Runs the core scenarios, and then the others, as far as the deadline allows.
+fn open_record(options: &CliOptions) -> Result<Option<LongRunRecord>> {
+    // A pass on another image says nothing about these sources.
+    if !options.long || options.image.is_some() {
+        return Ok(None);
+    }
+    let mut record = LongRunRecord::open(&Cache::open()?.root().join("long-runs"), &find_repository_root())?;
+    if options.restart {
+        record.clear()?;
+    }
+    Ok(Some(record))
+}
+
+/// Runs the core's scenarios, and then the others, as far as the deadline allows.
 fn run_scenarios(
     options: &CliOptions,
     jobs: Vec<ScenarioJob>,
-    deadline: Option<Instant>,
-    builds: &mut BackgroundBuilds,
-    summary: &mut RunSummary,
+    deadline: Deadline,
+    results: &mut Results,
 ) -> Result<()> {
-    let (start, selected) = (Instant::now(), jobs.len());
     // The start may install packages.
     let run = Arc::new(timeout::run_with_timeout(checks::CHECK_TIMEOUT, "apt-get", TestRun::start)?);
-    let (core, others): (Vec<_>, Vec<_>) =
-        jobs.into_iter().partition(|job| deadline.is_none() || job.scenario.schedule.is_core());
-    let (mut labs, mut machine_duration, mut unsupported) = (Arc::new(Labs::new()), Duration::ZERO, 0);
+    let is_core = |job: &ScenarioJob| options.only.is_empty() && job.scenario.schedule == Schedule::Core;
+    let (core, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_core);
+    let (mut labs, mut machine_duration) = (Arc::new(Labs::new()), Duration::ZERO);
     for mut jobs in [core, others] {
-        // A skipped scenario needs no image.
-        runner::skip_late_jobs(&mut jobs, deadline);
+        // A scenario that is too late needs no image.
+        for job in jobs.extract_if(.., |job| !deadline.allows(job.scenario.schedule, Instant::now())) {
+            results.add_outcome(job, JobOutcome::TooLate);
+        }
         if jobs.is_empty() {
             continue;
         }
         labs = Arc::new(add_labs(&run, options, &jobs, Labs::clone(&labs))?);
-        for job in jobs.extract_if(.., |job| runner::select_backend(&labs, job.scenario).is_err()) {
-            println!("[skip]         {}: not possible on this kind of machine", job.scenario.name);
-            unsupported += 1;
+        // A scenario of the core stays, and fails with the reason.
+        for job in jobs.extract_if(.., |job| !is_core(job) && runner::select_backend(&labs, job.scenario).is_err()) {
+            results.summary.add_not_run(job.scenario.name, UNSUPPORTED);
         }
         let (capacity, machine_start) = (HostCapacity::available(), Instant::now());
         let HostCapacity { processors, memory_mib } = capacity;
         println!("{} scenarios, {processors} processors, {memory_mib} MiB for machines", jobs.len());
-        // A nice value counts only within a session (autogroup). QEMU shares ours, but each machine of user-mode Linux
-        // has its own, and would lose half of its processor to a build.
-        let is_building = builds.is_running();
-        let (in_qemu, rest) = jobs.into_iter().partition(|job| is_building && job.scenario.requirements.firmware);
-        summary.scenarios += runner::run_jobs(&labs, in_qemu, capacity, deadline);
-        builds.wait();
-        summary.scenarios += runner::run_jobs(&labs, rest, capacity, deadline);
+        runner::run_jobs(&labs, jobs, capacity, deadline, |job, outcome| results.add_outcome(job, outcome));
         machine_duration += machine_start.elapsed();
     }
-    if unsupported > 0 {
-        summary.not_run.push(format!("{unsupported} scenarios that this kind of machine can't run"));
-    }
-    let too_late = selected - unsupported - summary.scenarios.passed - summary.scenarios.failed;
-    if too_late > 0 {
-        summary.not_run.push(format!("{too_late} scenarios, because the run would take too long"));
-    }
-    summary.durations.push(format!("building {} s", start.elapsed().saturating_sub(machine_duration).as_secs()));
-    summary.durations.push(format!("machines {} s", machine_duration.as_secs()));
-    check_boot_times(options, &labs, summary);
+    results.summary.durations.push(format!("machines {} s", machine_duration.as_secs()));
+    check_boot_times(options, &labs, &mut results.summary);
     Ok(())
 }
 
@@ -141,12 +182,13 @@ fn run_scenarios(
 fn add_labs(run: &Arc<TestRun>, options: &CliOptions, jobs: &[ScenarioJob], mut labs: Labs) -> Result<Labs> {
     let mut releases: BTreeSet<_> = jobs.iter().flat_map(|job| job.scenario.requirements.releases()).collect();
     releases.retain(|release| !labs.contains_key(release));
+    let needs_conformance_tests = jobs.iter().any(|job| job.scenario.requirements.conformance_tests);
     let (run, options, cache) = (Arc::clone(run), options.clone(), run.cache.root().display().to_string());
     timeout::run_with_timeout(checks::BUILD_TIMEOUT, &cache, move || {
-        // A scenario runs a sample of the conformance tests. Building them while machines run would slow these down.
-        // The first build takes three minutes of one processor, because the release needs most of the same packages
-        // anyway.
-        build_conformance_tests(&run.cache)?;
+        // Building them while machines run would slow these down.
+        if needs_conformance_tests {
+            build_conformance_tests(&run.cache)?;
+        }
         for release in releases {
             labs.insert(release, Arc::new(run.prepare_lab(&options, release)?));
         }
@@ -190,7 +232,7 @@ impl TestRun {
     /// Prepares everything that machines with this release need.
     pub(super) fn prepare_lab(&self, options: &CliOptions, release: TestRelease) -> Result<Lab> {
         let existing_image = options.image.clone().filter(|_| release == TestRelease::Default);
-        let test_image = build_test_image(&self.cache, release, existing_image)?;
+        let test_image = build_test_image(&self.cache, release, options.profile(), existing_image)?;
         let mut backends: Vec<Box<dyn Backend>> = Vec::new();
         // User-mode Linux is quicker and comes first: a scenario gets the first backend that offers what it needs.
         if options.backend != Some(BackendKind::Qemu) {

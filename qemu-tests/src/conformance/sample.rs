@@ -1,4 +1,4 @@
-//! Runs a few upstream conformance tests in every run. The seed draws them from tests that are quick and start
+//! Runs a few upstream conformance tests. The seed draws them from tests that are quick and start
 //! no pod, so they need no images and work on any cluster.
 
 use std::time::{Duration, Instant};

@@ -23,13 +23,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "Only admins can administer their cluster over the network",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(6),
+        schedule: Schedule::Extra(6),
         run: check_admin_access,
     },
     Scenario {
         name: "A worker answers only admins, even if its control plane has no power",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(6),
+        schedule: Schedule::Extra(6),
         run: check_worker_admin_access,
     },
 ];
@@ -113,7 +113,7 @@ fn read_key_fingerprint(key: &Path) -> Result<String> {
 
 /// Runs the release's kubeboot as admins do: on another machine in the cluster's network.
 pub(super) struct AdminClient {
-    program: PathBuf,
+    pub(super) program: PathBuf,
     namespace: Option<String>,
     folder: PathBuf,
     seed_fingerprint: String,

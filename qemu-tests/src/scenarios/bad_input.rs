@@ -12,37 +12,37 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A mistake on the kernel command line is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_command_line_mistake,
     },
     Scenario {
         name: "A mistake in a credential is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_credential_mistake,
     },
     Scenario {
         name: "A mistake in a cloud-config is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_cloud_config_mistake,
     },
     Scenario {
         name: "A mistake in user-data as TOML is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_toml_mistake,
     },
     Scenario {
         name: "An invalid node name is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_invalid_node_name,
     },
     Scenario {
         name: "User-data in an unknown format is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_unknown_user_data,
     },
 ];

@@ -15,25 +15,25 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A damaged server certificate is recreated",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_damaged_server_certificate,
     },
     Scenario {
         name: "A damaged CA key stops the boot and is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_damaged_ca_key,
     },
     Scenario {
         name: "A missing service account key stops the boot and is reported",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_missing_service_account_key,
     },
     Scenario {
         name: "A bootstrapped machine without its etcd data stops and reports it",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Always,
+        schedule: Schedule::Core,
         run: check_missing_etcd_data,
     },
 ];

@@ -24,13 +24,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A worker finds its cluster on the local network, and a second founder with the same seed stops",
         requirements: Requirements { machine_count: 3, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(5),
+        schedule: Schedule::Extra(5),
         run: check_discovery_and_duplicate_founder,
     },
     Scenario {
         name: "Two founders of one seed report the conflict, and a worker joins neither cluster",
         requirements: Requirements { machine_count: 3, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(8),
+        schedule: Schedule::Extra(8),
         run: check_two_clusters_of_one_seed,
     },
 ];

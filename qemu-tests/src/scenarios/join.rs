@@ -15,22 +15,36 @@ use crate::kubectl::Kubectl;
 use crate::machine::network::TestNetwork;
 use crate::machine::{Machine, MachineSpec, Volume, report_channel};
 use crate::oci::BUSYBOX_IMAGE;
-use crate::scenario::{ONE_MACHINE, READY_TIMEOUT, Requirements, Scenario, Schedule, TestEnvironment, stop_machines};
+use crate::scenario::{
+    ONE_MACHINE, READY_TIMEOUT, ReadyMachine, Requirements, Scenario, Schedule, TestEnvironment, check_ratio,
+    stop_machines,
+};
 use crate::transcript::take_last_lines;
 use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
 
 /// The scenarios of this file.
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
-        name: "A worker joins with its token and serves workloads",
+        name: "A founder and a worker renew their certificates while they run",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Always,
-        run: check_worker_join,
+        schedule: Schedule::Extra(4),
+        run: |env| {
+            check_on_two_nodes(env, |_, kubectl| {
+                workload::start_test_pods(kubectl, &build_test_manifests())?;
+                check_certificate_renewal(kubectl)
+            })
+        },
+    },
+    Scenario {
+        name: "A founder and a worker pass a sample of the conformance tests",
+        requirements: Requirements { machine_count: 2, conformance_tests: true, ..ONE_MACHINE },
+        schedule: Schedule::Extra(7),
+        run: |env| check_on_two_nodes(env, conformance::sample::run_sample),
     },
     Scenario {
         name: "A cluster that was off until all node certificates expired recovers by itself",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(6),
+        schedule: Schedule::Extra(6),
         run: check_recovery_after_outage,
     },
 ];
@@ -39,18 +53,43 @@ pub const SCENARIOS: &[Scenario] = &[
 pub(crate) const FOUNDER: &str = "founder";
 pub(crate) const WORKER: &str = "worker";
 
-fn check_worker_join(env: &mut TestEnvironment) -> Result<()> {
-    let tokens = ClusterTokens::new(env);
-    let images = env.create_image_volume()?;
-    let start = Instant::now();
-    let spec = build_founder_spec(env, &tokens, &images)?;
-    let machine = env.start_machine(spec)?;
+/// Starts a founder and a worker, and runs `check` when both are Ready.
+fn check_on_two_nodes(
+    env: &mut TestEnvironment,
+    check: fn(&mut TestEnvironment, &Kubectl) -> Result<()>,
+) -> Result<()> {
+    let (tokens, images) = (ClusterTokens::new(env), env.create_image_volume()?);
+    let machine = env.start_machine(build_founder_spec(env, &tokens, &images)?)?;
+    let mut worker = env.start_machine(build_worker_spec(env, &tokens, &images)?)?;
     let mut founder = env.await_ready(machine)?;
+    await_node_ready(&founder.kubectl, WORKER, &*worker)
+        .and_then(|()| check(env, &founder.kubectl))
+        .inspect_err(|_| founder.kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
+    stop_machines([&mut *worker, &mut *founder.machine])
+}
+
+/// A founder, and the worker that has joined it.
+pub(super) struct FounderAndWorker {
+    pub(super) founder: ReadyMachine,
+    /// How long the founder took to become Ready.
+    pub(super) founder_duration: Duration,
+    pub(super) worker: Box<dyn Machine>,
+}
+
+/// Starts a founder, lets a worker join with the token on the founder's console, and uses both. Returns them running,
+/// so that a scenario can go on with them.
+pub(super) fn check_worker_join(
+    env: &mut TestEnvironment,
+    founder_spec: MachineSpec,
+    mut spec: MachineSpec,
+) -> Result<FounderAndWorker> {
+    let start = Instant::now();
+    let machine = env.start_machine(founder_spec)?;
+    let founder = env.await_ready(machine)?;
     let kubectl = &founder.kubectl;
     let founder_duration = start.elapsed();
     let token = read_console_token(&*founder.machine)?;
     let start = Instant::now();
-    let mut spec = build_worker_spec(env, &tokens, &images)?;
     spec.credentials = vec![("kubeboot.token".into(), token.into_bytes())];
     // Without an address, the worker has to find its cluster on the network.
     spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.join="));
@@ -63,22 +102,19 @@ fn check_worker_join(env: &mut TestEnvironment) -> Result<()> {
             "       founder Ready after {founder_seconds:.0} s, worker {worker_seconds:.0} s later: ratio {ratio:.2}"
         );
         ensure!(ratio <= 0.5, "the worker took more than half as long as its founder");
-        println!(
-            "       the worker found its cluster and got its certificates in {:.0} ms",
-            read_admission_seconds(&*worker)? * 1000.0
-        );
+        check_admission_time(&*worker, founder_duration)?;
         check_workloads_on_both_nodes(kubectl)?;
         check_bulk_transfer(kubectl)?;
         check_watch_survives_agent_restart(kubectl)?;
         attacks::check_pods_cannot_reach_enrolment(kubectl)?;
         check_token_lifecycle(kubectl)?;
-        conformance::sample::run_sample(env, kubectl)
+        kubectl.run(&["delete", "pods", "--all"]).map(drop)
     });
     result.inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
     let before = get_boot_id(kubectl, WORKER)?;
     worker.cut_power()?;
     spec.credentials.retain(|(name, _)| name != "kubeboot.token");
-    let mut worker = env.start_machine(spec)?;
+    let worker = env.start_machine(spec)?;
     kubectl
         .wait_for_output(
             "the worker's next boot",
@@ -88,8 +124,7 @@ fn check_worker_join(env: &mut TestEnvironment) -> Result<()> {
         )
         .with_context(|| take_last_lines(&worker.console().text(), 30))?;
     await_node_ready(kubectl, WORKER, &*worker)?;
-    check_certificate_renewal(kubectl).inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
-    stop_machines([&mut *worker, &mut *founder.machine])
+    Ok(FounderAndWorker { founder, founder_duration, worker })
 }
 
 /// Reads the join token from the founder's console. The console must not show any other token, because consoles may
@@ -156,15 +191,17 @@ fn check_recovery_after_outage(env: &mut TestEnvironment) -> Result<()> {
     stop_machines([&mut *worker, &mut *founder.machine])
 }
 
-/// Returns how many seconds a machine took to find its cluster and to get its certificates, according to its
-/// report.
-pub(super) fn read_admission_seconds(machine: &dyn Machine) -> Result<f64> {
+/// Checks that a machine has found its cluster and got its certificates in a small part of the time that its founder
+/// took to become Ready.
+pub(super) fn check_admission_time(machine: &dyn Machine, founder_duration: Duration) -> Result<()> {
     let events = report_channel::parse_events(&machine.report().text());
     let seconds = events.iter().find_map(|event| match &event.kind {
         EventKind::Step { step, seconds, .. } if step == "be admitted by a control plane" => Some(*seconds),
         _ => None,
     });
-    seconds.context("the machine reports no admission")
+    let seconds = seconds.context("the machine reports no admission")?;
+    println!("       the worker found its cluster and got its certificates in {:.0} ms", seconds * 1000.0);
+    check_ratio("the admission ÷ the founder's boot", seconds / founder_duration.as_secs_f64(), 0.5)
 }
 
 /// Output format for the ID of a node's boot, which its kubelet reports.

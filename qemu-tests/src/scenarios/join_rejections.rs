@@ -27,7 +27,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A rejected machine shows the reason on its console, and the control plane has it in its log",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(8),
+        schedule: Schedule::Extra(8),
         run: check_rejections,
     },
     Scenario {

@@ -25,38 +25,132 @@ mod workload;
 pub use power_cut::POWER_CUT_SCENARIO;
 pub use workload::{PRIVILEGED_NAMESPACE, run_on_only_node};
 
-/// Returns all scenarios, the longest first, so that a parallel run ends earlier.
+/// Scenarios about one subject.
+pub struct ScenarioGroup {
+    /// The scenarios.
+    pub scenarios: &'static [Scenario],
+    /// The beginnings of the paths whose change makes a run prefer these scenarios to other extras.
+    pub paths: &'static [&'static str],
+}
+
+const fn group(scenarios: &'static [Scenario], paths: &'static [&'static str]) -> ScenarioGroup {
+    ScenarioGroup { scenarios, paths }
+}
+
+/// All scenarios, the longest first, so that a parallel run ends earlier.
+pub const GROUPS: &[ScenarioGroup] = &[
+    // The first scenario that needs a bootstrapped machine creates it, and the others wait. These come first, while
+    // the scenarios below can use the time.
+    group(reboot::SCENARIOS, &["qemu-tests/src/scenarios/reboot", "init/model/src/plan", "units/systemd"]),
+    group(
+        bootstrap::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/bootstrap",
+            "init/kubeboot/src/sources",
+            "init/model/src/sources",
+            "image/mkosi",
+            "image/builder/src/boot",
+            "image/builder/src/qemu",
+        ],
+    ),
+    group(
+        control_planes::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/control_planes",
+            "init/kubeboot/src/etcd",
+            "init/kubeboot/src/balancer",
+            "init/model/src/etcd",
+            "init/model/src/node_removal",
+            "init/protocol/src/balancer",
+        ],
+    ),
+    group(
+        join::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/join.rs",
+            "qemu-tests/src/conformance",
+            "init/kubeboot/src/renewal",
+            "init/model/src/certificates",
+            "init/model/src/kubernetes",
+            "image/components",
+        ],
+    ),
+    group(
+        upgrade::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/upgrade",
+            "init/kubeboot/src/supervisor",
+            "init/kubeboot/src/upgrade",
+            "init/kubeboot/src/release",
+            "init/kubeboot/src/boot/restore",
+            "init/model/src/slots",
+            "init/model/src/upgrade",
+            "init/model/src/cluster_upgrade",
+            "image/builder/src/release",
+        ],
+    ),
+    group(
+        discovery::SCENARIOS,
+        &["qemu-tests/src/scenarios/discovery", "init/kubeboot/src/discovery", "init/protocol/src/discovery"],
+    ),
+    group(
+        join_rejections::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/join_rejections",
+            "init/kubeboot/src/enrolment",
+            "init/protocol/src/enrolment",
+            "init/model/src/token",
+        ],
+    ),
+    group(
+        admin::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/admin",
+            "init/kubeboot/src/admin",
+            "init/kubeboot/src/server",
+            "init/protocol/src/admin",
+        ],
+    ),
+    group(attacks::SCENARIOS, &["qemu-tests/src/scenarios/attacks", "init/model/src/kubernetes"]),
+    group(releases::SCENARIOS, &["qemu-tests/src/scenarios/releases", "image/components"]),
+    group(reset::SCENARIOS, &["qemu-tests/src/scenarios/reset", "init/kubeboot/src/boot/reset"]),
+    group(damage::SCENARIOS, &["qemu-tests/src/scenarios/damage", "init/kubeboot/src/node", "init/model/src/plan"]),
+    group(power_cut::SCENARIOS, &["qemu-tests/src/scenarios/power_cut"]),
+    group(
+        var_partition::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/var_partition",
+            "init/kubeboot/src/boot/initrd",
+            "init/model/src/disk",
+            "units/initrd",
+            "units/repart.d",
+        ],
+    ),
+    group(prompt::SCENARIOS, &["qemu-tests/src/scenarios/prompt", "init/kubeboot/src/cli/prompt"]),
+    group(
+        preflight::SCENARIOS,
+        &["qemu-tests/src/scenarios/preflight", "init/kubeboot/src/machine/facts", "init/model/src/preflight"],
+    ),
+    group(bad_input::SCENARIOS, &["qemu-tests/src/scenarios/bad_input", "init/model/src/settings"]),
+];
+
+/// Returns all scenarios, in the order of [`GROUPS`].
 #[must_use]
 pub fn list_all() -> Vec<&'static Scenario> {
-    [
-        // The first scenario that needs a bootstrapped machine creates it, and the others wait. These come first, while
-        // the scenarios below can use the time.
-        reboot::SCENARIOS,
-        bootstrap::SCENARIOS,
-        control_planes::SCENARIOS,
-        join::SCENARIOS,
-        upgrade::SCENARIOS,
-        discovery::SCENARIOS,
-        join_rejections::SCENARIOS,
-        admin::SCENARIOS,
-        attacks::SCENARIOS,
-        releases::SCENARIOS,
-        reset::SCENARIOS,
-        damage::SCENARIOS,
-        power_cut::SCENARIOS,
-        var_partition::SCENARIOS,
-        prompt::SCENARIOS,
-        preflight::SCENARIOS,
-        bad_input::SCENARIOS,
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+    GROUPS.iter().flat_map(|group| group.scenarios).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn paths_of_the_groups_exist() {
+        for path in GROUPS.iter().flat_map(|group| group.paths) {
+            let path = image_builder::find_repository_root().join(path);
+            assert!(path.exists() || path.with_extension("rs").exists(), "{}", path.display());
+        }
+    }
 
     #[test]
     fn scenario_names_are_unique_and_capitalized() {

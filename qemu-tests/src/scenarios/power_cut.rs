@@ -23,6 +23,7 @@ use crate::machine::network::TestNetwork;
 use crate::machine::{Machine, MachineSpec, report_channel};
 use crate::scenario::{
     ONE_MACHINE, OUTPUT_TIMEOUT, READY_TIMEOUT, Requirements, Scenario, Schedule, TestEnvironment, await_ready_event,
+    check_ratio,
 };
 use crate::uml::write_cache::{self, LostWrites};
 use crate::wait::{PollOutcome, wait_until};
@@ -31,7 +32,7 @@ use crate::wait::{PollOutcome, wait_until};
 pub const SCENARIOS: &[Scenario] = &[Scenario {
     name: POWER_CUT_SCENARIO,
     requirements: Requirements { write_cache: true, ..ONE_MACHINE },
-    schedule: Schedule::Always,
+    schedule: Schedule::Core,
     run: check_power_cut_during_first_boot,
 }];
 
@@ -128,6 +129,7 @@ pub(super) fn check_power_cut_of_all(
     specs: &[(&'static str, MachineSpec)],
     machines: &mut BTreeMap<&'static str, Box<dyn Machine>>,
     kubectl: &Kubectl,
+    founder_duration: Duration,
 ) -> Result<()> {
     specs.iter().try_for_each(|(_, spec)| write_cache::attach_cache(&spec.disk))?;
     specs.iter().try_for_each(|(_, spec)| write_cache::await_cache_use(&spec.disk, OUTPUT_TIMEOUT))?;
@@ -144,7 +146,11 @@ pub(super) fn check_power_cut_of_all(
     for (name, _) in specs {
         await_ready_event(&*machines[name]).with_context(|| format!("{name} is not Ready again"))?;
     }
-    println!("       all control planes are Ready {:.0} s after their power is back", power_on.elapsed().as_secs_f64());
+    check_ratio(
+        "the recovery ÷ the founder's first boot",
+        power_on.elapsed().div_duration_f64(founder_duration),
+        10.0,
+    )?;
     kubectl.run(&["get", "configmap", "last-change"]).context("the cluster lost its last change").map(drop)
 }
 

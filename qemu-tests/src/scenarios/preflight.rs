@@ -26,35 +26,25 @@ const MISSING_CGROUP: &str = "Preflight reports a missing cgroup controller";
 
 /// The scenarios of this file.
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: NO_NETWORK,
-        requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
-        run: check_missing_network,
-    },
-    Scenario {
-        name: MANY_PROBLEMS,
-        requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
-        run: check_many_problems,
-    },
+    Scenario { name: NO_NETWORK, requirements: ONE_MACHINE, schedule: Schedule::Extra(1), run: check_missing_network },
+    Scenario { name: MANY_PROBLEMS, requirements: ONE_MACHINE, schedule: Schedule::Extra(1), run: check_many_problems },
     Scenario {
         name: FOREIGN_SYSTEM,
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_foreign_system,
     },
     Scenario {
         name: SLOW_MACHINE,
         requirements: Requirements { memory_mib: 640, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_slow_machine,
     },
-    Scenario { name: FULL_DISK, requirements: ONE_MACHINE, schedule: Schedule::Sampled(1), run: check_full_disk },
+    Scenario { name: FULL_DISK, requirements: ONE_MACHINE, schedule: Schedule::Extra(1), run: check_full_disk },
     Scenario {
         name: MISSING_CGROUP,
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(1),
+        schedule: Schedule::Extra(1),
         run: check_missing_cgroup,
     },
 ];

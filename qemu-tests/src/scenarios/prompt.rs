@@ -1,9 +1,11 @@
 //! Machines without a role: a prompt on the console bootstraps a cluster or joins one.
 
+use std::time::Instant;
+
 use anyhow::{Result, ensure};
 
 use super::join::{
-    ClusterTokens, FOUNDER, WORKER, await_node_ready, build_founder_spec, build_worker_spec, read_admission_seconds,
+    ClusterTokens, FOUNDER, WORKER, await_node_ready, build_founder_spec, build_worker_spec, check_admission_time,
 };
 use super::workload;
 use crate::machine::MachineSpec;
@@ -15,13 +17,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A machine without a role shows a prompt, where init bootstraps a cluster",
         requirements: Requirements { keyboard: true, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(2),
+        schedule: Schedule::Extra(2),
         run: check_init_at_prompt,
     },
     Scenario {
         name: "A machine without a role joins at the prompt, with a token that the founder showed on request",
         requirements: Requirements { keyboard: true, machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(4),
+        schedule: Schedule::Extra(4),
         run: check_join_at_prompt,
     },
 ];
@@ -60,7 +62,9 @@ fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
     })?;
     machine.type_line("init")?;
     machine.console().wait_for_text("The cluster accepts the two tokens", OUTPUT_TIMEOUT)?;
+    let start = Instant::now();
     let mut founder = env.await_ready(machine)?;
+    let founder_duration = start.elapsed();
     worker.console().wait_for_text("kubeboot> ", OUTPUT_TIMEOUT)?;
     worker.type_line("token generate")?;
     worker.console().wait_for("a machine with a token to generate none", OUTPUT_TIMEOUT, |text| {
@@ -73,7 +77,7 @@ fn check_join_at_prompt(env: &mut TestEnvironment) -> Result<()> {
     ensure!(!worker.console().text().contains(&token), "the console shows the token");
     let journal = workload::run_on_node(&founder.kubectl, Some(FOUNDER), &["journalctl", "--no-pager"])?;
     ensure!(journal.contains("kubelet") && !journal.contains(&token), "the founder's journal has the token");
-    println!("       the worker got its certificates in {:.0} ms", read_admission_seconds(&*worker)? * 1000.0);
+    check_admission_time(&*worker, founder_duration)?;
     stop_machines([&mut *worker, &mut *founder.machine])
 }
 

@@ -21,13 +21,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "The second and the tenth boot change nothing but the boot counter",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(6),
+        schedule: Schedule::Extra(6),
         run: check_ten_boots,
     },
     Scenario {
         name: "A setting that changes after the first boot is ignored, and the console reports it",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(2),
+        schedule: Schedule::Extra(2),
         run: check_pinned_settings,
     },
 ];

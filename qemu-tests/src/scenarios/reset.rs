@@ -15,13 +15,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A machine that was reset bootstraps another cluster",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(2),
+        schedule: Schedule::Extra(2),
         run: check_reset_command,
     },
     Scenario {
         name: "The reset parameter with the id of the cluster resets a damaged machine once",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Sampled(3),
+        schedule: Schedule::Extra(3),
         run: check_reset_parameter,
     },
 ];

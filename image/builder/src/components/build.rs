@@ -118,21 +118,39 @@ fn list_file_names(folder: &Path) -> Result<Vec<String>> {
 pub(super) fn run_go_tests(groups: &[ComponentGroup]) -> Result<usize> {
     let mut tested = 0;
     for group in groups {
-        let folder = locate_group_directory(group);
-        if !list_file_names(&folder)?.iter().any(|name| name.ends_with("_test.go")) {
-            continue;
+        if has_tests(group)? {
+            run_go_tool(group, &["test", "-vet=off"])?;
+            tested += 1;
         }
-        let mut command = create_go_command();
-        // With the flags of the release, Go compiles the libraries once for both.
-        command.env("CGO_ENABLED", if group.cgo_packages.is_some() { "1" } else { "0" });
-        command
-            .current_dir(&folder)
-            .args(["test", "-trimpath", "-mod=readonly"])
-            .arg(format!("-tags={}", group.tags.join(",")));
-        command::run_command(command.arg("./..."), &format!("test the Go code of {}", group.name))?;
-        tested += 1;
     }
     Ok(tested)
+}
+
+/// `go vet` first analyses every library that a group imports, which takes minutes for Kubernetes. So the caller
+/// selects the groups whose code is only a few lines that start upstream's programs.
+pub(super) fn vet_go_code(groups: &[ComponentGroup], is_selected: impl Fn(&str) -> bool) -> Result<usize> {
+    let mut examined = 0;
+    for group in groups {
+        let has_code = !list_go_sources(&locate_group_directory(group))?.is_empty();
+        if has_tests(group)? || (has_code && is_selected(&format!("image/components/{}/", group.name))) {
+            run_go_tool(group, &["vet"])?;
+            examined += 1;
+        }
+    }
+    Ok(examined)
+}
+
+fn has_tests(group: &ComponentGroup) -> Result<bool> {
+    Ok(list_file_names(&locate_group_directory(group))?.iter().any(|name| name.ends_with("_test.go")))
+}
+
+/// With the flags of the release, Go compiles the libraries once for both.
+fn run_go_tool(group: &ComponentGroup, arguments: &[&str]) -> Result<()> {
+    let mut command = create_go_command();
+    command.env("CGO_ENABLED", if group.cgo_packages.is_some() { "1" } else { "0" });
+    command.current_dir(locate_group_directory(group)).args(arguments).args(["-trimpath", "-mod=readonly"]);
+    command.arg(format!("-tags={}", group.tags.join(","))).arg("./...");
+    command::run_command(&mut command, &format!("{} the Go code of {}", arguments[0], group.name))
 }
 
 fn format_linker_flags(group: &ComponentGroup, kubernetes: &KubernetesVersion, version: &str) -> String {

@@ -114,6 +114,15 @@ pub fn run_go_tests() -> Result<usize> {
     build::run_go_tests(COMPONENT_GROUPS)
 }
 
+/// Runs `go vet` on our own Go code, in the groups whose folder `is_selected` accepts, and in those that have tests.
+/// Returns how many groups it examined.
+///
+/// # Errors
+/// `go vet` has a finding. The error contains it.
+pub fn vet_go_code(is_selected: impl Fn(&str) -> bool) -> Result<usize> {
+    build::vet_go_code(COMPONENT_GROUPS, is_selected)
+}
+
 fn query_group_version(group: &ComponentGroup, folder: &Path) -> Result<String> {
     let (program, arguments) = group.version_command;
     // Official binaries are separate programs. The first argument of our multi-call binary is the program's name.

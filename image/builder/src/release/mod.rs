@@ -24,7 +24,7 @@ pub use size_table::render_size_table;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, hash_file};
 use crate::components::{ComponentSource, Components, collect_components};
-use crate::kubeboot_binary::{build_kubeboot, verify_reproducible_build};
+use crate::kubeboot_binary::{BuildProfile, build_kubeboot, verify_reproducible_build};
 use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 
 /// The OS interface levels that releases of this source tree run on. A change to `image/mkosi` raises them if it
@@ -64,6 +64,8 @@ pub struct ReleaseInputs {
     pub removed_apis: Vec<String>,
     /// The key that signs the release.
     pub signing_key: SigningKeyName,
+    /// How kubeboot is compiled, and how the release and an image that contains it are compressed.
+    pub profile: BuildProfile,
 }
 
 impl Default for ReleaseInputs {
@@ -78,6 +80,7 @@ impl Default for ReleaseInputs {
             revoked_keys: Vec::new(),
             removed_apis: Vec::new(),
             signing_key: SigningKeyName::A,
+            profile: BuildProfile::Shipped,
         }
     }
 }
@@ -101,7 +104,7 @@ pub struct Release {
 pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
     let components = collect_components(cache, &inputs.source)?;
     let keys = SigningKeyStore::open(cache)?;
-    let kubeboot = build_kubeboot(cache)?;
+    let kubeboot = build_kubeboot(cache, inputs.profile)?;
     if inputs.source.verify_reproducible {
         verify_reproducible_build(cache, &kubeboot)?;
     }
@@ -110,8 +113,12 @@ pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
     let key = compute_cache_key(&components, inputs, &tree, &keys)?;
     let name = format!("kubeboot-{}-{}.release", components.kubernetes.version, inputs.build);
     let folder = cache.get_or_create("releases", &key, EntryCheck::Content, |folder| {
-        let assembled = assemble::assemble_twice(&tree, folder, components.kubernetes.released)?;
-        let path = folder.join(&name);
+        let (path, created) = (folder.join(&name), components.kubernetes.released);
+        if inputs.profile == BuildProfile::Quick {
+            let assembled = assemble::assemble_quickly(&tree, &path.with_extension("erofs"), created)?;
+            return sign_release(assembled, &components, inputs, &keys, &path);
+        }
+        let assembled = assemble::assemble_twice(&tree, folder, created)?;
         sign_release(assembled, &components, inputs, &keys, &path)?;
         let length = fs::metadata(&path).with_context(|| format!("Cannot examine {}", path.display()))?.len();
         check_release_size(length, inputs.source.official_binaries.is_some())
@@ -199,6 +206,8 @@ fn compute_cache_key(
         revoked_keys,
         removed_apis,
         signing_key: signer,
+        // Each profile has another kubeboot, which is in the tree.
+        profile: _,
     } = inputs;
     let mut key = CacheKey::builder("release 1")
         .input("inputs", format!("{build} {expires:?} {upgradable_from:?} {lowest_allowed:?} {signer:?} {OS_LEVELS:?}"))

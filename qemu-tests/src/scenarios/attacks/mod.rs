@@ -24,7 +24,7 @@ pub use firewall::{check_pod_attempt_is_logged, check_pods_cannot_reach_enrolmen
 pub const SCENARIOS: &[Scenario] = &[Scenario {
     name: "Pods and a compromised worker gain nothing with tokens, IPv6 or certificate requests",
     requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-    schedule: Schedule::Sampled(7),
+    schedule: Schedule::Extra(7),
     run: check_attacks_fail,
 }];
 

@@ -5,18 +5,25 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use image_builder::kubeboot_binary::BuildProfile;
 use model::paths;
 use model::token::NodeRole;
 use serde_json::{Value, json};
 
 use super::agent_usage::check_agent_memory;
 use super::balancer_probe::{measure_longest_outage, start_probe};
-use super::{CONTROL_PLANES, Cluster, ControlPlane, await_api_servers, build_control_plane_specs, start_cluster};
+use super::leader_leases::{check_leaders_survive_stall, check_takeover};
+use super::{
+    CONTROL_PLANES, Cluster, ControlPlane, await_api_servers, await_members, build_control_plane_specs, start_cluster,
+};
 use crate::kubectl::{Kubectl, PortForward};
 use crate::machine::{Machine, MachineSpec, Volume};
-use crate::scenario::{READY_TIMEOUT, TestEnvironment, stop_machines};
+use crate::scenario::{READY_TIMEOUT, ReadyMachine, TestEnvironment, check_ratio, stop_machines};
 use crate::scenarios::admin::{AdminClient, create_ssh_key, read_public_key};
-use crate::scenarios::join::{ClusterTokens, FOUNDER, WORKER, await_node_ready, build_joining_spec, build_worker_spec};
+use crate::scenarios::join::{
+    ClusterTokens, FOUNDER, FounderAndWorker, WORKER, await_node_ready, build_joining_spec, build_worker_spec,
+    check_worker_join,
+};
 use crate::scenarios::secrets::check_no_secret_is_readable;
 use crate::scenarios::workload;
 use crate::transcript::take_last_lines;
@@ -28,29 +35,69 @@ const SECOND_WORKER_INDEX: u8 = 4;
 const WORKERS: [&str; 2] = [WORKER, SECOND_WORKER];
 /// How soon an API server should answer every node again after another one's power was cut.
 const FAILOVER_TARGET: Duration = Duration::from_secs(5);
+/// How many times as long as their founder the other machines may take to become Ready.
+const MAX_START_RATIO: f64 = 10.0;
 
-/// Powers on five machines in random order. Then cuts the power of the control plane `lost` and replaces it, and
-/// removes a worker.
+/// The five machines before their start, and what they are made from.
+struct FiveMachines {
+    /// The three control planes and the two workers, each in their order.
+    specs: [(&'static str, MachineSpec); 5],
+    tokens: ClusterTokens,
+    images: Volume,
+    admin_key: PathBuf,
+}
+
+impl FiveMachines {
+    fn describe(env: &mut TestEnvironment) -> Result<Self> {
+        let tokens = ClusterTokens::new(env);
+        let images = env.create_image_volume()?;
+        let admin_key = create_ssh_key(env, "ann")?;
+        let [mut founder, second, third] = build_control_plane_specs(env, &tokens, &images)?;
+        founder.1.kernel_parameters.push(format!("kubeboot.admin=\"{}\"", read_public_key(&admin_key)?));
+        let worker = build_worker_spec(env, &tokens, &images)?;
+        let other = build_joining_spec(env, NodeRole::Worker, SECOND_WORKER, SECOND_WORKER_INDEX, &tokens, &images)?;
+        let specs = [founder, second, third, (WORKER, worker), (SECOND_WORKER, other)];
+        Ok(Self { specs, tokens, images, admin_key })
+    }
+}
+
+/// Checks a worker's join. The same cluster then grows to five machines, and loses its founder.
+pub(super) fn check_growth_and_loss(env: &mut TestEnvironment) -> Result<()> {
+    let five = FiveMachines::describe(env)?;
+    let [(_, founder), second, third, (_, worker), other] = five.specs.clone();
+    let FounderAndWorker { founder, founder_duration, worker } = check_worker_join(env, founder, worker)?;
+    let ReadyMachine { machine: founder, kubectl, .. } = founder;
+    check_leaders_survive_stall(&kubectl, FOUNDER)?;
+    let (mut machines, start) = (BTreeMap::from([(FOUNDER, founder), (WORKER, worker)]), Instant::now());
+    for (name, spec) in [second, third, other] {
+        machines.insert(name, env.start_machine(spec)?);
+    }
+    await_members(env, &kubectl, &machines)?;
+    check_ratio(
+        "three more machines ÷ the founder",
+        start.elapsed().div_duration_f64(founder_duration),
+        MAX_START_RATIO,
+    )?;
+    check_loss(env, CONTROL_PLANES[0], five, Cluster { machines, kubectl, founder_duration })
+}
+
+/// Powers on five machines in random order, and then loses the control plane `lost`.
 pub(super) fn check_control_plane_loss(env: &mut TestEnvironment, lost: ControlPlane) -> Result<()> {
-    let tokens = ClusterTokens::new(env);
-    let images = env.create_image_volume()?;
-    let admin_key = create_ssh_key(env, "ann")?;
-    let [mut founder, second, third] = build_control_plane_specs(env, &tokens, &images)?;
-    founder.1.kernel_parameters.push(format!("kubeboot.admin=\"{}\"", read_public_key(&admin_key)?));
-    let worker_spec = build_worker_spec(env, &tokens, &images)?;
-    let second_worker_spec =
-        build_joining_spec(env, NodeRole::Worker, SECOND_WORKER, SECOND_WORKER_INDEX, &tokens, &images)?;
-    let mut specs = [founder, second, third, (WORKER, worker_spec.clone()), (SECOND_WORKER, second_worker_spec)];
+    let five = FiveMachines::describe(env)?;
+    let mut specs = five.specs.clone();
     env.random.shuffle(&mut specs);
     println!("       order of power-on: {}", specs.each_ref().map(|(name, _)| *name).join(", "));
     let start = Instant::now();
-    let Cluster { mut machines, kubectl, founder_duration } = start_cluster(env, &specs)?;
-    println!(
-        "       founder Ready after {:.0} s, all five after {:.0} s: {:.1} times as long",
-        founder_duration.as_secs_f64(),
-        start.elapsed().as_secs_f64(),
-        start.elapsed().as_secs_f64() / founder_duration.as_secs_f64()
-    );
+    let cluster = start_cluster(env, &specs)?;
+    println!("       founder Ready after {:.0} s", cluster.founder_duration.as_secs_f64());
+    check_ratio("all five ÷ the founder", start.elapsed().div_duration_f64(cluster.founder_duration), MAX_START_RATIO)?;
+    check_loss(env, lost, five, cluster)
+}
+
+/// Cuts the power of the control plane `lost` and replaces it, and removes a worker.
+fn check_loss(env: &mut TestEnvironment, lost: ControlPlane, five: FiveMachines, cluster: Cluster) -> Result<()> {
+    let FiveMachines { specs: [.., (_, worker_spec), _], tokens, images, admin_key } = five;
+    let Cluster { mut machines, kubectl, founder_duration } = cluster;
     let users = ClusterUsers::new(env, &kubectl, &tokens, admin_key)?;
     let loss = ControlPlaneLoss {
         max_outage: FAILOVER_TARGET.max(founder_duration / 5),
@@ -167,7 +214,11 @@ fn lose_and_replace_control_plane(
     let kubectl = &loss.kubectl;
     await_mesh_state(kubectl, loss.lost.name, "alive")?;
     // With five nodes in the mesh and all threads of enrolment.
-    let agents = [check_agent_memory(kubectl, FOUNDER)?, check_agent_memory(kubectl, WORKER)?];
+    let measured: &[&str] = if env.lab.profile == BuildProfile::Shipped { &[FOUNDER, WORKER] } else { &[] };
+    if measured.is_empty() {
+        println!("       the agents' memory and processor time are checked only with --shipped");
+    }
+    let agents = measured.iter().map(|node| check_agent_memory(kubectl, node)).collect::<Result<Vec<_>>>()?;
     for control_plane in CONTROL_PLANES {
         check_no_secret_is_readable(kubectl, control_plane.name, NodeRole::ControlPlane, tokens)?;
     }
@@ -180,7 +231,9 @@ fn lose_and_replace_control_plane(
     loss.users.await_working_contexts(&CONTROL_PLANES)?;
     agents.iter().try_for_each(|agent| agent.check_usage_since(kubectl))?;
     machines.remove(loss.lost.name).context("the lost control plane was started")?.cut_power()?;
+    let cut = Instant::now();
     check_cluster_survives_loss(loss, &containers)?;
+    check_takeover(kubectl, loss.lost.name, cut)?;
     // The user still has the kubeconfig from before the loss.
     loss.users.await_working_contexts(&loss.remaining)?;
     replace_lost_control_plane(env, loss, images)

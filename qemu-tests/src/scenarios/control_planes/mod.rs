@@ -2,6 +2,7 @@
 
 mod agent_usage;
 mod balancer_probe;
+mod leader_leases;
 mod loss;
 
 use std::collections::BTreeMap;
@@ -25,15 +26,21 @@ use crate::scenario::{
 /// The scenarios of this module.
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
+        name: "A worker joins and serves workloads, control planes join, and the founder is lost and replaced",
+        requirements: Requirements { machine_count: 5, ..ONE_MACHINE },
+        schedule: Schedule::Core,
+        run: loss::check_growth_and_loss,
+    },
+    Scenario {
         name: "Control planes join at once, the API survives the loss of one, and a new machine replaces it",
         requirements: Requirements { machine_count: 5, ..ONE_MACHINE },
-        schedule: Schedule::UnlessLate(10),
+        schedule: Schedule::Extra(10),
         run: |env| loss::check_control_plane_loss(env, CONTROL_PLANES[0]),
     },
     Scenario {
         name: "A control plane that joined is lost, and a new machine replaces it",
         requirements: Requirements { machine_count: 5, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(14),
+        schedule: Schedule::Extra(14),
         run: |env| {
             let lost = env.random.choose(&CONTROL_PLANES[1..]);
             loss::check_control_plane_loss(env, lost)
@@ -42,13 +49,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "Three control planes that lose power at once recover by themselves",
         requirements: Requirements { machine_count: 3, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(9),
+        schedule: Schedule::Extra(9),
         run: check_power_loss_of_all,
     },
     Scenario {
         name: "A control plane whose power is cut while it joins completes the join at its next boot",
         requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-        schedule: Schedule::Sampled(8),
+        schedule: Schedule::Extra(8),
         run: check_power_cuts_during_join,
     },
 ];
@@ -112,13 +119,18 @@ fn start_cluster(env: &mut TestEnvironment, specs: &[(&'static str, MachineSpec)
     let founder = machines.remove(FOUNDER).context("the specs contain no founder")?;
     let ReadyMachine { machine: founder, kubectl, .. } = env.await_ready(founder)?;
     let founder_duration = start.elapsed();
-    machines
-        .iter()
-        .try_for_each(|(name, machine)| await_node_ready(&kubectl, name, &**machine))
-        .and_then(|()| await_api_servers(&kubectl, &CONTROL_PLANES))
-        .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
+    await_members(env, &kubectl, &machines)?;
     machines.insert(FOUNDER, founder);
     Ok(Cluster { machines, kubectl, founder_duration })
+}
+
+/// Waits until each machine is a Ready node, and until three API servers serve.
+fn await_members(env: &TestEnvironment, kubectl: &Kubectl, machines: &BTreeMap<&str, Box<dyn Machine>>) -> Result<()> {
+    machines
+        .iter()
+        .try_for_each(|(name, machine)| await_node_ready(kubectl, name, &**machine))
+        .and_then(|()| await_api_servers(kubectl, &CONTROL_PLANES))
+        .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))
 }
 
 /// Cuts the power of all control planes at once, as in an outage of a building. No etcd member keeps running.
@@ -126,8 +138,8 @@ fn check_power_loss_of_all(env: &mut TestEnvironment) -> Result<()> {
     let tokens = ClusterTokens::new(env);
     let images = env.create_image_volume()?;
     let specs = build_control_plane_specs(env, &tokens, &images)?;
-    let Cluster { mut machines, kubectl, .. } = start_cluster(env, &specs)?;
-    power_cut::check_power_cut_of_all(env, &specs, &mut machines, &kubectl)
+    let Cluster { mut machines, kubectl, founder_duration } = start_cluster(env, &specs)?;
+    power_cut::check_power_cut_of_all(env, &specs, &mut machines, &kubectl, founder_duration)
         .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))
 }
 

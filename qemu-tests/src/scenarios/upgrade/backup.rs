@@ -1,5 +1,6 @@
 //! The ways back from lost data: a snapshot on the same machine, and a backup on a new one.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -9,8 +10,8 @@ use image_builder::components::{ComponentSource, collect_components};
 use model::token::NodeRole;
 
 use crate::disk::MountedVar;
-use crate::machine::Volume;
-use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment};
+use crate::machine::{MachineSpec, Volume};
+use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, check_ratio};
 use crate::scenarios::upgrade::broken_releases::{ETCD_REFUSES_DATA, check_condemnation};
 use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
@@ -20,22 +21,13 @@ use crate::wait::{PollOutcome, await_condition};
 pub(super) fn check_new_hardware(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start(env, &[])?;
     create_secret(cluster)?;
-    let [encrypted, archive, volume] =
-        ["cluster.tar.age", "cluster.tar", "backup.iso"].map(|name| cluster.env.folder.join(name));
-    cluster.run(&["backup", "-o", &encrypted.to_string_lossy()], 0, &["for SHA256:"])?;
+    let backup = create_backup(cluster)?;
     cluster.machine.cut_power()?;
-    ensure!(!String::from_utf8_lossy(&std::fs::read(&encrypted)?).contains("PRIVATE KEY"), "the backup is readable");
-    let mut age = Command::new(&collect_components(&Cache::open()?, &ComponentSource::default())?.files["bin/age"]);
-    age.args(["--decrypt", "--identity"]).arg(&cluster.key).arg("--output").args([&archive, &encrypted]);
-    run_command(&mut age, "decrypt the backup")?;
-    volumes::create_iso_volume(&volume, "backup", &archive)?;
 
     // The new machine has the old name, another disk and another address. The old credentials must work there.
     cluster.spec.disk = cluster.env.create_disk_for("replacement")?;
     cluster.spec.network_index = 1;
-    cluster.spec.credentials.clear();
-    cluster.spec.volumes.push(Volume::read_only(volume));
-    cluster.spec.kernel_parameters.push("kubeboot.restore=volume:backup/cluster.tar".to_owned());
+    attach_backup(&mut cluster.spec, &backup);
     cluster.machine = cluster.env.start_machine(cluster.spec.clone())?;
     crate::scenario::await_ready_event(&*cluster.machine)?;
     await_secret(cluster)?;
@@ -52,12 +44,33 @@ pub(super) fn check_new_hardware(env: &mut TestEnvironment) -> Result<()> {
     restore_snapshot(cluster, "upgrade-1")
 }
 
+/// Takes a backup of the founder, and returns a volume that has it decrypted.
+pub(super) fn create_backup(cluster: &mut UpgradeCluster) -> Result<PathBuf> {
+    let [encrypted, archive, volume] =
+        ["cluster.tar.age", "cluster.tar", "backup.iso"].map(|name| cluster.env.folder.join(name));
+    cluster.run_on_founder(&["backup", "-o", &encrypted.to_string_lossy()], 0, &["for SHA256:"])?;
+    ensure!(!String::from_utf8_lossy(&std::fs::read(&encrypted)?).contains("PRIVATE KEY"), "the backup is readable");
+    let mut age = Command::new(&collect_components(&Cache::open()?, &ComponentSource::default())?.files["bin/age"]);
+    age.args(["--decrypt", "--identity"]).arg(&cluster.key).arg("--output").args([&archive, &encrypted]);
+    run_command(&mut age, "decrypt the backup")?;
+    volumes::create_iso_volume(&volume, "backup", &archive)?;
+    Ok(volume)
+}
+
+/// Makes a founder restore the backup on this volume, instead of founding a cluster with its seed.
+pub(super) fn attach_backup(spec: &mut MachineSpec, volume: &Path) {
+    spec.credentials.clear();
+    spec.volumes.push(Volume::read_only(volume.to_owned()));
+    spec.kernel_parameters.push("kubeboot.restore=volume:backup/cluster.tar".to_owned());
+}
+
 pub(super) fn check_quorum(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::ControlPlane; 2])?;
     create_secret(cluster)?;
     let monitor = crate::conformance::outage_monitor::OutageMonitor::start(cluster.others[0].api_endpoint());
     check_condemnation(cluster, 2, ETCD_REFUSES_DATA, &QUICK_TRIAL)?;
-    println!("       the longest outage of another API server: {:.0} s", monitor.stop().as_secs_f64());
+    let outage = monitor.stop().div_duration_f64(cluster.start_time);
+    check_ratio("the longest outage of another API server ÷ the cluster's start", outage, 0.5)?;
     cluster.run(&["etcd", "restore", "upgrade-1"], REFUSED, &["healthy quorum"])?;
     cluster.others.pop();
     cluster.run(&["node", "reboot", "node-2"], REFUSED, &["etcd"])?;
@@ -91,7 +104,7 @@ fn run_without_quorum(cluster: &UpgradeCluster, arguments: &[&str]) -> Result<()
     })
 }
 
-fn create_secret(cluster: &UpgradeCluster) -> Result<()> {
+pub(super) fn create_secret(cluster: &UpgradeCluster) -> Result<()> {
     cluster.kubectl.run(&["create", "secret", "generic", "kept", "--from-literal=word=abc"]).map(drop)
 }
 

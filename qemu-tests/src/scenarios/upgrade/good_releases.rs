@@ -10,7 +10,7 @@ use model::slots::SlotState;
 use model::token::NodeRole;
 
 use crate::machine::Volume;
-use crate::scenario::{TestEnvironment, check_contains};
+use crate::scenario::{TestEnvironment, check_contains, check_ratio};
 use crate::scenarios::admin::create_ssh_key;
 use crate::scenarios::upgrade::broken_releases::{KUBELET_REFUSES_FLAG, check_condemnation};
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
@@ -49,14 +49,12 @@ pub(super) fn check_worker(env: &mut TestEnvironment) -> Result<()> {
     let find_time = |state| history.iter().rfind(|entry| entry.state == state).map_or(0, |entry| entry.time);
     let broken = find_time(SlotState::Condemned).saturating_sub(find_time(SlotState::NextBoot) + 5);
     println!("       plain reboot {reboot:.1} s; from a reboot into a broken release until all checks pass {broken} s");
+    check_ratio("leaving a broken release ÷ a reboot", broken as f64 / reboot, 20.0)?;
     cluster.upgrade("volume:USB/new.release", &[])?;
     let (trial, status) = (cluster.measure_boot()?, cluster.await_commit(3)?);
     ensure!(status.active.boot_count == 5, "expected the fifth boot, found: {:?}", status.active);
-    println!(
-        "       plain boot {plain:.1} s; live swap ÷ reboot {:.2}; boot into a release ÷ boot {:.2}",
-        live / reboot,
-        trial / plain
-    );
+    check_ratio("a live swap ÷ a reboot", live / reboot, 4.0)?;
+    check_ratio("a boot into a release ÷ a plain boot", trial / plain, 4.0)?;
     cluster.await_cordon(false)?;
     let revoked = build_release(cluster.env, &describe_build(5), None)?;
     cluster.run(&["upgrade", &revoked, "--force"], REFUSED, &["revoked-key"])?;
@@ -88,17 +86,8 @@ fn check_live_swap(cluster: &mut UpgradeCluster) -> Result<f64> {
     ensure!(old == ["containerd-shim-runc-v2"] && status.active.boot_count == 1, "expected only old shims: {status:?}");
     let after = cluster.describe_pods(true)?;
     ensure!(before == after, "a container restarted, or a pod was not ready: {before} became {after}");
-    let log = cluster.kubectl.run(&["logs", "client"])?;
-    let parse_success = |line: &str| {
-        line.strip_suffix(" 0").and_then(|time| time.parse().ok()).with_context(|| format!("a request failed: {line}"))
-    };
-    let times = log.lines().map(parse_success).collect::<Result<Vec<f64>>>()?;
-    let gap = times.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
-    println!(
-        "       {}: healthy {seconds} s after the swap; {} requests, at most {gap:.2} s apart",
-        cluster.spec.name,
-        times.len()
-    );
+    println!("       {}: healthy {seconds} s after the swap", cluster.spec.name);
+    check_requests(cluster, seconds)?;
 
     cluster.start_pod("late", "echo started; exec sleep 86400")?;
     check_contains(&cluster.kubectl.run(&["logs", "late"])?, &["started"])?;
@@ -107,6 +96,19 @@ fn check_live_swap(cluster: &mut UpgradeCluster) -> Result<f64> {
     }
     cluster.kubectl.run(&["delete", "pod", "client", "late"])?;
     cluster.run(&["upgrade", &release], 0, &["already runs"]).map(|_| seconds)
+}
+
+/// Checks that no request of the workload has failed or waited long, during an upgrade of this many seconds.
+pub(super) fn check_requests(cluster: &UpgradeCluster, upgrade_seconds: f64) -> Result<()> {
+    let log = cluster.query(&["logs", "client"])?;
+    let parse_success = |line: &str| {
+        line.strip_suffix(" 0").and_then(|time| time.parse().ok()).with_context(|| format!("a request failed: {line}"))
+    };
+    let times = log.lines().map(parse_success).collect::<Result<Vec<f64>>>()?;
+    ensure!(times.len() > 1, "the workload has logged only: {log}");
+    let gap = times.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
+    println!("       {} requests, none failed, at most {gap:.2} s apart", times.len());
+    check_ratio("the longest gap ÷ the upgrade", gap / upgrade_seconds, 0.25)
 }
 
 fn check_stranger_is_refused(cluster: &mut UpgradeCluster) -> Result<()> {

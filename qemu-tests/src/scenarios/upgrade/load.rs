@@ -16,6 +16,7 @@ use serde_json::json;
 use crate::kubectl::PortForward;
 use crate::machine::network::TestNetwork;
 use crate::oci::BUSYBOX_IMAGE;
+use crate::scenario::check_ratio;
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
 use crate::wait::{POLL_INTERVAL, PollOutcome, await_condition};
 
@@ -84,7 +85,7 @@ impl ApiLoad {
             format!("{:.2} s: w-{} {:?}\n", (write.end - writes[0].end).as_secs_f64(), write.number, write.errors)
         };
         std::fs::write(cluster.env.folder.join("writer.log"), writes.iter().map(describe).collect::<String>())?;
-        print_figures(&writes);
+        let figures = check_figures(&writes);
         let query = "jsonpath={range .items[*]}<{.metadata.name}={.data.n}>{end}";
         let stored = cluster.query(&["get", "configmaps", "-o", query])?;
         let failed: String = writes.iter().filter(|write| write.errors.len() == 2).map(describe).collect();
@@ -92,7 +93,7 @@ impl ApiLoad {
         let lost = writes.iter().find(|write| !stored.contains(&format!("<w-{0}={0}>", write.number))).map(describe);
         ensure!(lost.is_none(), "an object is lost or changed: {lost:?}");
         ensure!(away == Some(1), "expected one API server away at a time, found {away:?}");
-        Ok(())
+        figures
     }
 }
 
@@ -121,7 +122,7 @@ fn create_config_map(proxy: &PortForward, number: usize) -> Result<()> {
     created.or_else(|error| if format!("{error:#}").contains("error: 409") { Ok(()) } else { Err(error) })
 }
 
-fn print_figures(writes: &[Write]) {
+fn check_figures(writes: &[Write]) -> Result<()> {
     let mut gaps: Vec<_> = writes.windows(2).map(|pair| (pair[1].end - pair[0].end).as_secs_f64()).collect();
     gaps.sort_by(f64::total_cmp);
     let [median, high, longest] = [50, 99, 100].map(|percent| gaps[(gaps.len() - 1) * percent / 100]);
@@ -131,4 +132,7 @@ fn print_figures(writes: &[Write]) {
          longest {longest:.1} s",
         writes.len()
     );
+    check_ratio("retried writes ÷ all", retried as f64 / writes.len() as f64, 0.02)?;
+    check_ratio("99 % of the gaps ÷ their median", high / median, 20.0)?;
+    check_ratio("the longest gap ÷ the median", longest / median, 120.0)
 }

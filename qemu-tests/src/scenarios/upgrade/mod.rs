@@ -3,6 +3,7 @@
 mod backup;
 mod broken_releases;
 mod cluster;
+mod from_released;
 mod good_releases;
 mod load;
 mod minor;
@@ -50,16 +51,28 @@ const fn define_minor(name: &'static str, machine_count: u8, run: fn(&mut TestEn
 
 /// The scenarios of this module.
 pub const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "A cluster installed from the released commit takes this checkout, serves a workload, and goes back",
+        requirements: Requirements {
+            machine_count: 3,
+            light_machine_count: 2,
+            release: TestRelease::Released,
+            joining_release: Some(TestRelease::Default),
+            ..ONE_MACHINE
+        },
+        schedule: Schedule::Core,
+        run: from_released::check_upgrade_and_rollback,
+    },
     define(
         "Upgrade: a lone control plane swaps while pods run, and leaves a broken release",
         1,
-        Schedule::UnlessLate(7),
+        Schedule::Extra(7),
         good_releases::check_control_plane,
     ),
     define(
         "Upgrade: a worker swaps while pods run, reboots within disruption budgets, and rolls back alone",
         2,
-        Schedule::Sampled(14),
+        Schedule::Extra(14),
         good_releases::check_worker,
     ),
     define(
@@ -101,7 +114,7 @@ pub const SCENARIOS: &[Scenario] = &[
     define(
         "A backup brings a cluster back on a new machine, and a snapshot repairs its etcd",
         1,
-        Schedule::Sampled(7),
+        Schedule::Extra(7),
         backup::check_new_hardware,
     ),
     define_rollouts(
@@ -117,7 +130,7 @@ pub const SCENARIOS: &[Scenario] = &[
     define(
         "Cluster upgrade: a channel and a window work unattended, and a rolled-back release stays away",
         2,
-        Schedule::Sampled(9),
+        Schedule::Extra(9),
         unattended::check_channel,
     ),
     define_minor(

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use model::token::NodeRole;
 
-use crate::scenario::{READY_TIMEOUT, TestEnvironment, check_contains};
+use crate::scenario::{READY_TIMEOUT, TestEnvironment, check_contains, check_ratio};
 use crate::scenarios::upgrade::broken_releases::KUBELET_REFUSES_FLAG;
 use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster, check_order};
 use crate::scenarios::upgrade::join_failures;
@@ -26,9 +26,10 @@ pub(super) fn check_five_machines(env: &mut TestEnvironment) -> Result<()> {
     let output =
         cluster.run(&[&["upgrade", &release, "--cluster", "--wait"], &QUICK_TRIAL[..]].concat(), 0, &["has ended"])?;
     let (upgrade, boot) = (start.elapsed().as_secs_f64() - 5.0 * 5.0, cluster.start_time.as_secs_f64());
-    println!("       upgrade without holds {upgrade:.0} s ÷ start {boot:.0} s = {:.2}", upgrade / boot);
+    println!("       upgrade without holds {upgrade:.0} s, start {boot:.0} s");
+    let speed = check_ratio("the upgrade ÷ the start", upgrade / boot, 12.0);
     let order = check_order(&output, &[(CONTROL_PLANES, "install"), (WORKERS, "install")]);
-    join_failures(vec![order, load.check(cluster), check_lost_control_plane(cluster)])
+    join_failures(vec![order, speed, load.check(cluster), check_lost_control_plane(cluster)])
 }
 
 /// A control plane dies while another one swaps, so the quorum is away until that one is back.

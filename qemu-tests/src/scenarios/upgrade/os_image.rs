@@ -15,14 +15,15 @@ use base64::Engine as _;
 use image_builder::cache::Cache;
 use image_builder::image::{ImageOptions, build_image_with_release};
 use image_builder::progress::Progress;
-use image_builder::release::pack_os_image;
+use image_builder::release::{ReleaseInputs, pack_os_image};
 use image_builder::tools_tree::ToolsTree;
 use model::token::NodeRole;
 use model::upgrade::status::ReleaseStatus;
 
 /// Builds `os-2` with these kernel parameters. Its factory release is newer than the machine's.
 fn build_os_image(env: &TestEnvironment, parameters: &[&str]) -> Result<String> {
-    let (cache, path, release) = (Cache::open()?, env.folder.join("os.release"), describe_build(9));
+    let (cache, path) = (Cache::open()?, env.folder.join("os.release"));
+    let release = ReleaseInputs { profile: env.lab.profile, ..describe_build(9) };
     let kernel_parameters = parameters.iter().map(ToString::to_string).collect();
     let (tools, options) =
         (ToolsTree::ensure(&cache)?, ImageOptions { version: 2, kernel_parameters, ..ImageOptions::default() });

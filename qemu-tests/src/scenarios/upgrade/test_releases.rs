@@ -34,7 +34,7 @@ pub(super) fn build_release(env: &TestEnvironment, inputs: &ReleaseInputs, fault
         fs::write(&script, format!("#!{real}/busybox sh\nREAL={real}/{program} BUSYBOX={real}/busybox\n{body}\n"))?;
     }
     build_test_release(&Cache::open()?, inputs, &path, |files| {
-        files.insert("bin/kubeboot".to_owned(), env.lab.kubeboot.clone());
+        files.insert("bin/kubeboot".to_owned(), env.checkout_lab().kubeboot.clone());
         let Some(Fault { program, .. }) = fault else { return };
         let real = files.insert(program.to_owned(), script);
         files.extend(real.map(|real| (format!("real/{program}"), real)));

@@ -1,0 +1,83 @@
+//! The slow builds of a run. Two queues of them keep the processors busy while one links or downloads.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use image_builder::cache::Cache;
+use image_builder::components::{ComponentSource, build_conformance_tests, collect_components};
+use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
+use image_builder::tools_tree::ToolsTree;
+
+use super::test_run::check_prerequisites;
+use super::{BackendKind, CliOptions};
+use crate::background::{BackgroundBuilds, Build};
+use crate::runner::ScenarioJob;
+use crate::scenario::Requirements;
+use crate::test_image::{TestRelease, build_test_image};
+use crate::{checks, released, uml};
+
+fn define_build(build: impl FnOnce(&Cache) -> Result<()> + Send + 'static) -> Build {
+    Box::new(|| build(&Cache::open()?))
+}
+
+fn build_components(cache: &Cache) -> Result<()> {
+    collect_components(cache, &ComponentSource::default()).map(drop)
+}
+
+/// In a copy without the released commit, there is nothing to build.
+fn build_released_image(cache: &Cache) -> Result<()> {
+    if released::has_released_commit() { released::build_released_image(cache).map(drop) } else { Ok(()) }
+}
+
+/// Starts to build what these scenarios need, while checks run.
+pub(super) fn start_builds(options: &CliOptions, jobs: &[ScenarioJob]) -> BackgroundBuilds {
+    if jobs.is_empty() {
+        return BackgroundBuilds::start(Vec::new());
+    }
+    let (profile, image) = (options.profile(), options.image.clone());
+    let mut first = vec![define_build(build_components)];
+    let mut second = vec![define_build(move |cache| build_kubeboot(cache, profile).map(drop))];
+    if jobs.iter().any(|job| job.scenario.requirements.release == TestRelease::Released) {
+        first.push(define_build(build_released_image));
+    }
+    if options.backend != Some(BackendKind::Qemu) {
+        second.push(define_build(|_| uml::kernel::get_or_build().map(drop)));
+    }
+    // Named scenarios have no checks to wait for, and build their image at once.
+    if options.only.is_empty() {
+        second.push(define_build(move |cache| build_test_image(cache, TestRelease::Default, profile, image).map(drop)));
+    }
+    BackgroundBuilds::start(vec![first, second])
+}
+
+/// Builds all that is slow and that no edit of kubeboot changes. The released image needs the libraries of the shipped
+/// binary and Debian's packages, so these are prepared too. With `--only` or `--long`, adds what those scenarios need.
+pub(super) fn prepare(options: &CliOptions, jobs: &[ScenarioJob]) -> Result<()> {
+    check_prerequisites()?;
+    let is_named = options.long || !options.only.is_empty();
+    let requirements = jobs.iter().filter(|_| is_named).map(|job| job.scenario.requirements);
+    let needs_conformance_tests = requirements.clone().any(|requirements| requirements.conformance_tests);
+    let releases: BTreeSet<_> = requirements.flat_map(Requirements::releases).collect();
+    let list_queues = || {
+        let mut first = vec![define_build(build_components), define_build(build_released_image)];
+        for release in releases.clone() {
+            first.push(define_build(move |cache| collect_components(cache, &release.prepare_source(cache)?).map(drop)));
+        }
+        if needs_conformance_tests {
+            first.push(define_build(|cache| build_conformance_tests(cache).map(drop)));
+        }
+        let tools = define_build(|cache| ToolsTree::ensure(cache).map(drop));
+        vec![first, vec![tools, define_build(|_| uml::kernel::get_or_build().map(drop))]]
+    };
+    let mut builds = BackgroundBuilds::start(list_queues());
+    // The libraries are compiled even if the checkout's own code is half edited.
+    let quick = checks::compile_libraries().and_then(|()| build_kubeboot(&Cache::open()?, BuildProfile::Quick));
+    if let Err(error) = quick {
+        eprintln!("The checkout's own code does not compile at the moment: {error:#}");
+    }
+    builds.wait();
+    // This takes the results from the cache, and returns the error of a build that failed.
+    list_queues().into_iter().flatten().try_for_each(|build| build())?;
+    println!("Everything is prepared.");
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! Builds the image of the last released commit with that commit's own builder, so that tests can start from what
+//! users have installed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use image_builder::cache::{Cache, CacheKey, EntryCheck, remove_directory};
+use image_builder::command::{capture_output, run_command};
+use image_builder::image::OsImage;
+use image_builder::kubeboot_binary::build_tools_cargo_command;
+use image_builder::signing_keys::SigningKeyStore;
+
+use crate::git;
+
+/// The commit whose machines must be able to upgrade to this checkout.
+pub const RELEASED_COMMIT: &str = "0dd3f56c761ebf55cca6b7bbd5816b030c7eca4c";
+
+/// The image of [`RELEASED_COMMIT`], and the programs of its release.
+pub struct ReleasedImage {
+    /// The image.
+    pub image: OsImage,
+    /// The release's kubeboot.
+    pub kubeboot: PathBuf,
+    /// The release's kubectl.
+    pub kubectl: PathBuf,
+    /// The release's version of Kubernetes.
+    pub kubernetes_version: String,
+}
+
+/// Whether the checkout has the commit. A source archive and a shallow clone do not.
+#[must_use]
+pub fn has_released_commit() -> bool {
+    git::resolve_revision(&format!("{RELEASED_COMMIT}^{{commit}}")).is_some()
+}
+
+/// Builds the image, or takes it from the cache. It trusts the same signing keys as this checkout's images.
+///
+/// # Errors
+/// The checkout lacks the commit, or its builder fails.
+pub fn build_released_image(cache: &Cache) -> Result<ReleasedImage> {
+    let keys = SigningKeyStore::open(cache)?.public_keys()?;
+    let key = CacheKey::builder("released image 1").input("commit", RELEASED_COMMIT).input("keys", keys).finish();
+    let folder = cache.get_or_create("released", &key, EntryCheck::Listing, |folder| {
+        eprintln!("Building the image of commit {RELEASED_COMMIT:.7} (once)");
+        let work = folder.join("work");
+        let builder = compile_builder(cache, &work)?;
+        keep_results(&builder, &work, folder)?;
+        remove_directory(&work)
+    })?;
+    let version = folder.join("kubernetes");
+    Ok(ReleasedImage {
+        kubeboot: folder.join("kubeboot"),
+        kubectl: folder.join("kubectl"),
+        kubernetes_version: fs::read_to_string(&version)
+            .with_context(|| format!("can't read {}", version.display()))?,
+        image: OsImage::from_folder(folder.join("image")),
+    })
+}
+
+/// Unpacks the commit into `work`, and returns its builder.
+fn compile_builder(cache: &Cache, work: &Path) -> Result<PathBuf> {
+    let (archive, source, output) = (work.join("source.tar"), work.join("source"), work.join("target"));
+    fs::create_dir_all(&source).with_context(|| format!("can't create {}", source.display()))?;
+    let mut pack = git::build_git_command(&["-c", "tar.umask=022", "archive", RELEASED_COMMIT, "--output"]);
+    run_command(pack.arg(&archive), "read the released commit")?;
+    run_command(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(&source), "unpack the released commit")?;
+    let mut build = build_tools_cargo_command(cache, &output);
+    // With a wrapper, cargo gives the workspace's crates other file names, so those of the checkout stay as they are.
+    build.env("RUSTC_WORKSPACE_WRAPPER", "env").env("CARGO_INCREMENTAL", "0").current_dir(&source);
+    build.args(["build", "--quiet", "--locked", "--profile", "tools", "--bin", "image-builder"]);
+    run_command(&mut build, "compile the released commit's builder")?;
+    Ok(output.join("tools/image-builder"))
+}
+
+/// Lets the builder make its image and its release in the shared cache, and keeps what tests need of them in `folder`.
+fn keep_results(builder: &Path, work: &Path, folder: &Path) -> Result<()> {
+    let build = |subject: &str| -> Result<PathBuf> {
+        let output = capture_output(Command::new(builder).arg(subject), &format!("build the released {subject}"))?;
+        output.lines().last().map(PathBuf::from).context("the released builder printed no path")
+    };
+    let (disk, release) = (build("image")?, build("release")?);
+    let image = disk.parent().context("the released disk is in no folder")?;
+    // Hard links keep the files when the cache drops the builder's own entry.
+    run_command(Command::new("cp").arg("-al").arg(image).arg(folder.join("image")), "keep the released image")?;
+    let files = work.join("release");
+    let mut unpack = Command::new("fsck.erofs");
+    run_command(unpack.arg(format!("--extract={}", files.display())).arg(&release), "unpack the released release")?;
+    for name in ["kubeboot", "kubectl"] {
+        fs::copy(files.join("bin").join(name), folder.join(name)).with_context(|| format!("can't keep {name}"))?;
+    }
+    // kubeboot-1.37.2-1.release
+    let version = release.file_name().and_then(|name| name.to_str()?.split('-').nth(1));
+    let version = version.with_context(|| format!("{} names no version", release.display()))?;
+    fs::write(folder.join("kubernetes"), version).context("can't keep the version of Kubernetes")
+}

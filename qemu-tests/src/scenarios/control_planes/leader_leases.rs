@@ -1,0 +1,61 @@
+//! The leases by which the controller-managers and the schedulers elect their leaders.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::kubectl::Kubectl;
+use crate::scenarios::workload::{derive_node_pod_name, run_on_node};
+use crate::wait::{PollOutcome, await_condition};
+
+const LEASES: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
+/// How long the API server stands still, as it does on slow hardware. By upstream's defaults, a leader exits after 10 s.
+const STALL_SECONDS: u32 = 20;
+
+struct Lease {
+    /// The node's name, `_`, and an ID of the process.
+    holder: String,
+    renewed: String,
+    duration: Duration,
+}
+
+/// Waits until the lease with this name is accepted.
+fn await_lease(kubectl: &Kubectl, name: &str, condition: &str, accept: impl Fn(&Lease) -> bool) -> Result<Lease> {
+    await_condition(&format!("the lease {name} {condition}"), || {
+        PollOutcome::from_result(kubectl.get(&["lease", "--namespace=kube-system", name]).and_then(|object| {
+            let spec = &object["spec"];
+            let read = |key: &str| spec[key].as_str().unwrap_or_default().to_owned();
+            let duration = Duration::from_secs(spec["leaseDurationSeconds"].as_u64().context("no duration")?);
+            let lease = Lease { holder: read("holderIdentity"), renewed: read("renewTime"), duration };
+            ensure!(!lease.holder.is_empty() && accept(&lease), "{spec}");
+            Ok(lease)
+        }))
+    })
+}
+
+/// Stops the only API server for a while, and checks that the same processes lead afterwards.
+pub(super) fn check_leaders_survive_stall(kubectl: &Kubectl, node: &str) -> Result<()> {
+    let read_leases = || LEASES.iter().map(|name| await_lease(kubectl, name, "to be held", |_| true));
+    let before = read_leases().collect::<Result<Vec<_>>>()?;
+    // This starts the node's privileged pod, which sees the node's processes.
+    run_on_node(kubectl, Some(node), &["true"])?;
+    let stall = format!("pid=$(pidof kube-apiserver); kill -STOP $pid; sleep {STALL_SECONDS}; kill -CONT $pid");
+    kubectl.exec(&derive_node_pod_name(Some(node)), &["sh", "-ec", &stall])?;
+    for ((name, before), after) in LEASES.iter().zip(before).zip(read_leases()) {
+        let after = after?;
+        let now = await_lease(kubectl, name, "to be renewed", |lease| lease.renewed > after.renewed)?;
+        ensure!(now.holder == before.holder, "{name} lost its lease: {} became {}", before.holder, now.holder);
+    }
+    Ok(())
+}
+
+/// Checks that other control planes lead soon after `lost` has lost its power at `cut`.
+pub(super) fn check_takeover(kubectl: &Kubectl, lost: &str, cut: Instant) -> Result<()> {
+    for name in LEASES {
+        let lease = await_lease(kubectl, name, "to be taken over", |it| !it.holder.starts_with(&format!("{lost}_")))?;
+        let (delay, duration) = (cut.elapsed().as_secs(), lease.duration.as_secs());
+        println!("       another {name} leads at most {delay} s after the loss; its lease lasts {duration} s");
+        ensure!(delay <= 3 * duration, "expected that within three times the lease's duration");
+    }
+    Ok(())
+}

@@ -1,0 +1,170 @@
+//! A cluster that was installed from the last released commit takes the checkout's release, and goes back.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use image_builder::cache::hash_file;
+use model::token::NodeRole;
+use serde_json::Value;
+
+use crate::kubectl::Kubectl;
+use crate::machine::network::TestNetwork;
+use crate::machine::{Machine, MachineSpec};
+use crate::released::{RELEASED_COMMIT, has_released_commit};
+use crate::scenario::{READY_TIMEOUT, TestEnvironment, await_configured, check_contains};
+use crate::scenarios::join::{FOUNDER, build_joining_spec};
+use crate::scenarios::upgrade::backup::{attach_backup, create_backup, create_secret};
+use crate::scenarios::upgrade::cluster::{UpgradeCluster, await_healthy, check_order};
+use crate::scenarios::upgrade::good_releases::check_requests;
+use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
+use crate::scenarios::workload::run_on_node;
+use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
+
+const WORKER: &str = "node-1";
+
+/// Whose programs run: those of the released commit, or those of the checkout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    Old,
+    New,
+}
+
+/// What an admin has made with the old version, beside a Secret.
+struct OldData {
+    token: String,
+    user: Kubectl,
+    backup: PathBuf,
+}
+
+pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment) -> Result<()> {
+    let (old, new) = (env.lab.kubeboot.clone(), env.checkout_lab().kubeboot.clone());
+    if has_released_commit() {
+        ensure!(hash_file(&old)? != hash_file(&new)?, "the checkout's kubeboot is that of {RELEASED_COMMIT:.7}");
+    } else {
+        println!("       this copy lacks commit {RELEASED_COMMIT:.7}, so the machines start from its own image");
+    }
+    let release = build_release(env, &describe_build(2), None)?;
+    let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
+    check_running_kubeboot(cluster, &old)?;
+    let data = create_old_data(cluster)?;
+    cluster.start_workload()?;
+    let (pods, start) = (cluster.describe_pods(true)?, std::time::Instant::now());
+
+    let output = cluster.upgrade_cluster(&release, &["--wait"], 0, &["has ended"])?;
+    check_order(&output, &[(&[FOUNDER, WORKER], "install")])?;
+    check_running_kubeboot(cluster, &new)?;
+    ensure!(cluster.describe_pods(true)? == pods, "a container restarted, or a pod was not ready");
+    check_requests(cluster, start.elapsed().as_secs_f64())?;
+    cluster.kubectl.run(&["delete", "pod", "client"])?;
+    // The old OS image and its supervisor boot the new release.
+    cut_power_of_both(cluster)?;
+    check_running_kubeboot(cluster, &new)?;
+    check_old_data(cluster, &data, Version::New).context("after the upgrade")?;
+
+    cluster.client.program.clone_from(&new);
+    let output = cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["is rolled back"])?;
+    check_order(&output, &[(&[WORKER, FOUNDER], "roll-back")])?;
+    cluster.client.program.clone_from(&old);
+    check_running_kubeboot(cluster, &old)?;
+    check_old_data(cluster, &data, Version::Old).context("after the rollback")
+}
+
+/// Checks that the agents of both machines are this very program.
+fn check_running_kubeboot(cluster: &UpgradeCluster, program: &Path) -> Result<()> {
+    let hash_agent = "sha256sum /proc/$(systemctl show kubeboot-agent.service --property=MainPID --value)/exe";
+    let expected = hash_file(program)?;
+    for node in [FOUNDER, WORKER] {
+        // After a boot, the pod that runs the command may not be back yet.
+        let found = await_condition("the digest of the agent", || {
+            PollOutcome::from_result(run_on_node(&cluster.kubectl, Some(node), &["sh", "-c", hash_agent]))
+        })?;
+        ensure!(found.starts_with(&expected), "the agent of {node} is not {}: {found}", program.display());
+    }
+    Ok(())
+}
+
+fn create_old_data(cluster: &mut UpgradeCluster) -> Result<OldData> {
+    create_secret(cluster)?;
+    let token = cluster.client.run_ok(&cluster.key, &["token", "create", "--uses=2", "--output=json"])?;
+    let token = token.parse::<Value>()?["token"].as_str().context("token create answered no token")?.to_owned();
+    let kubeconfig = cluster.env.folder.join("kubeconfig-carl");
+    cluster.run_on_founder(&["user", "create", "carl", "--role=view", "-o", &kubeconfig.to_string_lossy()], 0, &[])?;
+    let user = Kubectl { kubeconfig, server_url: None, ..cluster.kubectl.clone() };
+    Ok(OldData { token, user, backup: create_backup(cluster)? })
+}
+
+fn cut_power_of_both(cluster: &mut UpgradeCluster) -> Result<()> {
+    cluster.machine.cut_power()?;
+    cluster.others.clear();
+    cluster.others.push(cluster.env.start_machine(cluster.other_specs[0].clone())?);
+    cluster.restart_if_stopped()?;
+    await_healthy(&*cluster.others[0]).and_then(|_| cluster.measure_boot()).map(drop)
+}
+
+/// Uses all that the old version has made, and the old command, on a cluster that runs `version`.
+fn check_old_data(cluster: &mut UpgradeCluster, data: &OldData, version: Version) -> Result<()> {
+    check_secret_and_user(&cluster.kubectl, &data.user)?;
+    for (arguments, expected) in [
+        (&["status"][..], FOUNDER),
+        (&["members"], WORKER),
+        (&["user", "list"], "carl"),
+        (&["upgrade", "status"], WORKER),
+        (&["release", "list"], "committed"),
+    ] {
+        await_condition(&format!("the old command {arguments:?} to answer"), || {
+            let answer = cluster.client.run_ok(&cluster.key, arguments);
+            PollOutcome::from_result(answer.and_then(|text| check_contains(&text, &[expected])))
+        })?;
+    }
+    cluster.start_pod("visitor", "exec sleep 86400")?;
+    let fetch = ["exec", "visitor", "--", "wget", "-q", "-T", "20", "-O", "-", "http://web/"];
+    cluster.kubectl.wait_for_output("the workload", CONDITION_TIMEOUT, &fetch, |page| page.contains("a page"))?;
+    cluster.kubectl.run(&["delete", "pod", "visitor"])?;
+    check_token(cluster, &data.token, if version == Version::New { Version::Old } else { Version::New })?;
+    check_backup(cluster, data, version)
+}
+
+fn check_secret_and_user(admin: &Kubectl, user: &Kubectl) -> Result<()> {
+    let secret = ["get", "secret", "kept", "-o", "jsonpath={.data.word}"];
+    admin.wait_for_output("the Secret", READY_TIMEOUT, &secret, |word| word == "YWJj")?;
+    let services = ["get", "services", "-o", "name"];
+    user.wait_for_output("the user's access", CONDITION_TIMEOUT, &services, |names| names.contains("kubernetes"))?;
+    check_contains(&format!("{:?}", user.run(&secret)), &["Forbidden"])
+}
+
+/// Starts a machine whose disk has the image of `version`.
+fn start_new_machine(
+    cluster: &mut UpgradeCluster,
+    mut spec: MachineSpec,
+    version: Version,
+) -> Result<Box<dyn Machine>> {
+    spec.disk = cluster.env.create_disk_for("new")?;
+    match version {
+        Version::Old => cluster.env.start_machine(spec),
+        Version::New => cluster.env.start_joining_release(spec),
+    }
+}
+
+/// A machine of `version` is admitted with the token. It is off again before a rollout can count on it.
+fn check_token(cluster: &mut UpgradeCluster, token: &str, version: Version) -> Result<()> {
+    let (name, images) = (format!("{version:?}").to_lowercase(), &cluster.spec.volumes[0]);
+    let index = if version == Version::Old { 2 } else { 3 };
+    let mut spec = build_joining_spec(cluster.env, NodeRole::Worker, &name, index, &cluster.tokens, images)?;
+    spec.credentials = vec![("kubeboot.token".into(), token.into())];
+    await_configured(&*start_new_machine(cluster, spec, version)?)?;
+    cluster.run_on_founder(&["node", "remove", &name, "--without-drain"], 0, &[]).map(drop)
+}
+
+/// Restores the backup on a new machine of `version`. It gets a network of its own, because the cluster still runs.
+fn check_backup(cluster: &mut UpgradeCluster, data: &OldData, version: Version) -> Result<()> {
+    let mut spec = cluster.other_specs[0].clone();
+    attach_backup(&mut spec, &data.backup);
+    let cluster_network = std::mem::replace(&mut cluster.env.network, TestNetwork::new()?);
+    let machine = start_new_machine(cluster, spec, version);
+    let network = std::mem::replace(&mut cluster.env.network, cluster_network);
+    let machine = machine?;
+    await_configured(&*machine)?;
+    let redirect =
+        |kubectl: &Kubectl| Kubectl { network_namespace: Some(network.namespace().into()), ..kubectl.clone() };
+    check_secret_and_user(&redirect(&cluster.kubectl), &redirect(&data.user)).context("on the restored machine")
+}
