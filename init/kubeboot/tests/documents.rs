@@ -244,13 +244,52 @@ fn links_between_documents_have_a_target() {
 }
 
 #[test]
-fn invariants_name_tests_that_exist() {
-    let sources: String = ["init", "qemu-tests/src", "image/builder"]
+fn readme_links_every_page() {
+    let (readme, folder) = (read_document("../README.md"), locate_document(""));
+    for page in list_files(&folder).iter().filter(|path| path.extension().is_some_and(|end| end == "md")) {
+        let name = page.strip_prefix(&folder).expect("a path below docs").display();
+        assert!(readme.contains(&format!("](docs/{name})")), "README.md has no link to docs/{name}");
+    }
+}
+
+#[test]
+fn readme_repeats_only_figures_of_the_performance_page() {
+    let (readme, performance) = (read_document("../README.md"), read_document("performance.md"));
+    let section = readme.split("\n## ").find(|section| section.starts_with("Figures\n")).expect("a section");
+    let rows = section.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next());
+    let figures: Vec<&str> = rows.skip(2).collect();
+    assert!(!figures.is_empty(), "{section}");
+    for figure in figures {
+        assert!(performance.contains(&format!("| {figure}")), "docs/performance.md lacks {figure:?}");
+    }
+}
+
+/// Returns the text of all Rust files.
+fn read_sources() -> String {
+    ["init", "qemu-tests/src", "image/builder"]
         .iter()
         .flat_map(|folder| list_files(&locate_document("..").join(folder)))
         .filter(|path| path.extension().is_some_and(|end| end == "rs"))
         .map(|path| fs::read_to_string(path).expect("a source"))
-        .collect();
+        .collect()
+}
+
+#[test]
+fn sources_name_pages_that_exist() {
+    const PAGES_OF_CONTAINERD: [&str; 2] = ["cri/config.md", "hosts.md"];
+    let sources = read_sources();
+    let is_in_path = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '/' | '.');
+    let paths = sources.split("docs/").skip(1).filter_map(|rest| rest.split(|c| !is_in_path(c)).next());
+    let pages: Vec<&str> = paths.map(|path| path.trim_end_matches('.')).filter(|path| path.ends_with(".md")).collect();
+    assert!(pages.len() > 20, "{pages:?}");
+    for page in pages {
+        assert!(PAGES_OF_CONTAINERD.contains(&page) || locate_document(page).exists(), "there is no page {page}");
+    }
+}
+
+#[test]
+fn invariants_name_tests_that_exist() {
+    let sources = read_sources();
     let text = read_document("architecture.md");
     let quoted = text.split('`').skip(1).step_by(2);
     let names: Vec<&str> = quoted
