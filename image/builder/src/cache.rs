@@ -4,16 +4,18 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+pub use digest::hash_file;
 use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+
+mod digest;
 
 /// Name of the stamp file in an entry. An entry without one was not finished. The file's modification time is the time
 /// at which the entry was last used.
@@ -229,23 +231,6 @@ pub fn remove_directory(folder: &Path) -> Result<()> {
             Err(error).with_context(|| format!("Cannot remove {}", folder.display()))
         }
         _ => Ok(()),
-    }
-}
-
-/// Returns the SHA-256 of a file, in lower-case hexadecimal digits.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn hash_file(path: &Path) -> Result<String> {
-    let mut file = File::open(path).with_context(|| format!("Cannot open {}", path.display()))?;
-    let mut hash = Sha256::new();
-    let mut buffer = vec![0; 1 << 20];
-    loop {
-        let count = file.read(&mut buffer).with_context(|| format!("Cannot read {}", path.display()))?;
-        if count == 0 {
-            return Ok(encode_hex(&hash.finalize()));
-        }
-        hash.update(&buffer[..count]);
     }
 }
 
