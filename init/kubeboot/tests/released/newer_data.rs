@@ -1,5 +1,7 @@
 //! Gives this release what a later one may write. It must wait and say why, and change and misjudge nothing.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use kubeboot::boot::{self, AddressWait, BootReporter};
 use kubeboot::node::{self, ThisNode};
 use kubeboot::release::slot_table;
@@ -12,7 +14,7 @@ use model::cluster_upgrade::plan::plan_rollout;
 use model::cluster_upgrade::report::{ClusterNode, REPORT_ANNOTATION};
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::paths;
-use protocol::admin::objects::{AdminObject, UserObject};
+use protocol::admin::objects::{AdminObject, UserObject, format_admin_object_name};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -86,6 +88,25 @@ fn unknown_addon_stays_in_the_settings() {
     assert_eq!(plan_boot(&root, &this_node).unwrap(), []);
     change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["addons"] = json!(["\u{1b}[0m"]));
     assert!(node::find_damaged_record(&root).unwrap().contains("is damaged"));
+}
+
+#[test]
+fn unknown_log_module_stays_in_the_settings() {
+    let (_folder, root) = unpack_machine("worker");
+    change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["log-level"] = json!(["later=trace"]));
+    assert_eq!(ThisNode::load(&root).unwrap().pinned.settings.log_level, ["later=trace"]);
+    change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["log-level"] = json!(["debug\nPATH=x"]));
+    assert!(node::find_damaged_record(&root).unwrap().contains("is damaged"));
+}
+
+#[test]
+fn admin_with_an_unknown_type_of_key_is_not_to_be_deleted() {
+    let key = protocol::enrolment::ssh::encode_strings(&[b"ssh-later@example.org", &[7; 32]]);
+    let mut object = load_cluster_objects()["admin"].take();
+    object["data"]["key"] = format!("ssh-later@example.org {}", STANDARD.encode(&key)).into();
+    assert!(AdminObject::from_config_map(&object).unwrap_err().into_newer().is_none());
+    object["metadata"]["name"] = format_admin_object_name(&key).into();
+    assert_says_newer(AdminObject::from_config_map(&object).unwrap_err(), "the type of its key");
 }
 
 #[test]

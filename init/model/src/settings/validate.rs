@@ -124,9 +124,10 @@ pub fn validate_stored_settings(settings: &Settings) -> Result<(), Vec<SettingEr
         serde_json::Value::Array(_) => vec![String::new()],
         other => vec![text(other)],
     };
-    // The add-ons of a newer kubeboot have only names here.
+    // The add-ons and log modules of a newer kubeboot have only names here.
     let mut settings = settings.clone();
     settings.addons.retain(|name| !syntax::is_dns_name(name));
+    settings.log_level.retain(|entry| !entry.splitn(2, '=').all(syntax::is_dns_name));
     let values = crate::settings::pinned::flatten_settings(&settings).into_iter().filter(|(_, value)| !value.is_null());
     let values = values.filter_map(|(name, value)| {
         // ssh keys and certificates are only data wherever they are used.

@@ -2,17 +2,20 @@
 //! (`docs/internals/admin-api.md`). They contain only the public halves of keys.
 
 use aws_lc_rs::digest;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{
     ConfigMapData, KIND_LABEL, NAMESPACE, format_time, read_resource_version, set_resource_version,
 };
 use model::hex::encode_hex;
-use model::newer_data::ReadError;
+use model::newer_data::{NewerData, ReadError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::admin::key_line::AdminKeyLine;
 use crate::admin::user::{USER_KIND, UserRole, UserSpec};
+use crate::enrolment::ssh::{SshSignatureError, check_key_type};
 
 /// [`KIND_LABEL`] of admin keys.
 pub const ADMIN_KIND: &str = "admin";
@@ -59,6 +62,15 @@ fn build_config_map(name: &str, kind: &str, data: Value, version: Option<&String
     object
 }
 
+/// The object's name is the key's digest, so a key that matches it is as it was written.
+fn has_unknown_key_type(line: &str, object_name: &str) -> bool {
+    let key = line.split_whitespace().nth(1).and_then(|encoded| STANDARD.decode(encoded).ok());
+    key.is_some_and(|key| {
+        check_key_type(&key) == Err(SshSignatureError::UnsupportedKeyType)
+            && format_admin_object_name(&key) == object_name
+    })
+}
+
 impl AdminObject {
     /// Returns the ConfigMap.
     pub fn to_config_map(&self) -> Value {
@@ -83,6 +95,10 @@ impl AdminObject {
     /// A message for people that names the damaged field.
     pub fn from_config_map(object: &Value) -> Result<Self, ReadError> {
         let data = ConfigMapData::new(object);
+        if has_unknown_key_type(data.text("key")?, data.object_name()) {
+            let object = format!("ConfigMap {NAMESPACE}/{}", data.object_name());
+            return Err(ReadError::Newer(NewerData::new(&object, "the type of its key".to_owned())));
+        }
         let key_line = AdminKeyLine::parse(data.text("key")?).map_err(|_| data.field_error("key"))?;
         if data.object_name() != format_admin_object_name(&key_line.key) {
             return Err(data.field_error("key").into());
