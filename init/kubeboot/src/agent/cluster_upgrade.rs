@@ -129,7 +129,8 @@ impl Participant {
             self.check_channel_if_due(&api, &object)?;
         }
         // While only control planes of an earlier release write the object, a worker's watch sees no lease.
-        self.memory.object = Some(object).filter(UpgradeObject::has_current_labels);
+        // Without a rollout nobody writes the labels, and reading the object in every round would never end.
+        self.memory.object = Some(object).filter(|it| it.has_current_labels() || it.state.rollout.is_none());
         Ok(Pause { fixed: (PAUSE_PER_LISTED_NODE * listed).clamp(BUSY_INTERVAL, IDLE_INTERVAL * 2), until_change })
     }
 
