@@ -1,13 +1,15 @@
 //! Downloads packages of a suite of Debian. It uses an apt state of its own, and takes only the mirror from the host's
-//! apt.
+//! apt, or on Ubuntu from the tools tree.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use image_builder::cache::Cache;
 use image_builder::command::{capture_output, run_command};
 use image_builder::debian_mirrors;
+use image_builder::tools_tree::ToolsTree;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
@@ -21,15 +23,16 @@ impl PackageLists {
     /// Reads the lists of `suite` into a new folder in `work`.
     ///
     /// # Errors
-    /// The host's apt knows no Debian mirror, or the mirror does not serve the suite.
+    /// The mirror does not serve the suite.
     pub fn fetch(suite: &'static str, work: &Path) -> Result<Self> {
         let apt = work.join(format!("apt-{suite}"));
         for part in ["lists/partial", "cache/archives/partial", "sources"] {
             fs::create_dir_all(apt.join(part)).with_context(|| format!("can't create {}/{part}", apt.display()))?;
         }
-        let mirrors = debian_mirrors::read_host_mirrors()?;
-        let mirror =
-            mirrors.context("the host's apt knows no Debian mirror. Fix: add a Debian source to it")?.archive_url;
+        let mirror = match debian_mirrors::read_host_mirrors()? {
+            Some(mirrors) => mirrors.archive_url,
+            None => ToolsTree::ensure(&Cache::open()?)?.read_mirror()?,
+        };
         let source = format!("Types: deb\nURIs: {mirror}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n");
         for (name, text) in [("sources/debian.sources", &*source), ("status", ""), ("apt.conf", &render_config(&apt))] {
             fs::write(apt.join(name), text).with_context(|| format!("can't write {}/{name}", apt.display()))?;

@@ -97,6 +97,17 @@ impl ToolsTree {
         &self.root
     }
 
+    /// Returns the URL of the mirror from which the tree was installed. On a host that has none, debootstrap chose it.
+    ///
+    /// # Errors
+    /// The tree's apt names no mirror.
+    pub fn read_mirror(&self) -> Result<String> {
+        let path = self.root.join("etc/apt/sources.list");
+        let list = fs::read_to_string(&path).with_context(|| format!("Cannot read {}", path.display()))?;
+        let url = list.split_whitespace().find(|word| word.contains("://"));
+        url.map(str::to_owned).with_context(|| format!("{} names no mirror", path.display()))
+    }
+
     /// Builds a command that runs a program of the tree. The child process becomes that program. Paths mean the same
     /// inside and outside, except below `/etc`, `/usr`, `/var` and `/run`.
     #[must_use]
