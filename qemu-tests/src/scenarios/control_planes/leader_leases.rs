@@ -1,10 +1,12 @@
 //! The leases by which the controller-managers and the schedulers elect their leaders.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use model::release::timestamp::Timestamp;
 
 use crate::kubectl::Kubectl;
+use crate::scenario::check_ratio;
 use crate::scenarios::workload::{derive_node_pod_name, run_on_node};
 use crate::wait::{PollOutcome, await_condition};
 
@@ -15,6 +17,7 @@ const STALL_SECONDS: u32 = 20;
 struct Lease {
     /// The node's name, `_`, and an ID of the process.
     holder: String,
+    acquired: String,
     renewed: String,
     duration: Duration,
 }
@@ -26,7 +29,12 @@ fn await_lease(kubectl: &Kubectl, name: &str, condition: &str, accept: impl Fn(&
             let spec = &object["spec"];
             let read = |key: &str| spec[key].as_str().unwrap_or_default().to_owned();
             let duration = Duration::from_secs(spec["leaseDurationSeconds"].as_u64().context("no duration")?);
-            let lease = Lease { holder: read("holderIdentity"), renewed: read("renewTime"), duration };
+            let lease = Lease {
+                holder: read("holderIdentity"),
+                acquired: read("acquireTime"),
+                renewed: read("renewTime"),
+                duration,
+            };
             ensure!(!lease.holder.is_empty() && accept(&lease), "{spec}");
             Ok(lease)
         }))
@@ -49,13 +57,28 @@ pub(super) fn check_leaders_survive_stall(kubectl: &Kubectl, node: &str) -> Resu
     Ok(())
 }
 
-/// Checks that other control planes lead soon after `lost` has lost its power at `cut`.
-pub(super) fn check_takeover(kubectl: &Kubectl, lost: &str, cut: Instant) -> Result<()> {
-    for name in LEASES {
-        let lease = await_lease(kubectl, name, "to be taken over", |it| !it.holder.starts_with(&format!("{lost}_")))?;
-        let (delay, duration) = (cut.elapsed().as_secs(), lease.duration.as_secs());
-        println!("       another {name} leads at most {delay} s after the loss; its lease lasts {duration} s");
-        ensure!(delay <= 3 * duration, "expected that within three times the lease's duration");
+/// The leases that a control plane holds, with their names.
+pub(super) struct HeldLeases(Vec<(&'static str, Lease)>);
+
+impl HeldLeases {
+    pub(super) fn read(kubectl: &Kubectl, node: &str) -> Result<Self> {
+        let leases = LEASES.map(|name| Ok((name, await_lease(kubectl, name, "to be held", |_| true)?)));
+        let mut leases = leases.into_iter().collect::<Result<Vec<_>>>()?;
+        leases.retain(|(_, lease)| lease.holder.starts_with(&format!("{node}_")));
+        Ok(Self(leases))
     }
-    Ok(())
+
+    /// Checks that others have taken the leases soon after their holder lost its power at `cut`. The times are the
+    /// leases' own, so it does not matter how late this looks at them.
+    pub(super) fn check_takeover(self, kubectl: &Kubectl, cut: SystemTime) -> Result<()> {
+        for (name, before) in self.0 {
+            let lease = await_lease(kubectl, name, "to be taken over", |lease| lease.holder != before.holder)?;
+            let whole_seconds = lease.acquired.split_once('.').map_or("", |(seconds, _)| seconds);
+            let acquired: Timestamp = format!("{whole_seconds}Z").parse().context("the lease has no acquireTime")?;
+            let delay = acquired.unix() as f64 - cut.duration_since(UNIX_EPOCH)?.as_secs_f64();
+            println!("       another {name} leads {delay:.0} s after the loss");
+            check_ratio("that ÷ the lease's duration", delay / lease.duration.as_secs_f64(), 3.0)?;
+        }
+        Ok(())
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use image_builder::kubeboot_binary::BuildProfile;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::agent_usage::check_agent_memory;
 use super::balancer_probe::{measure_longest_outage, start_probe};
-use super::leader_leases::{check_leaders_survive_stall, check_takeover};
+use super::leader_leases::{HeldLeases, check_leaders_survive_stall};
 use super::{
     CONTROL_PLANES, Cluster, ControlPlane, await_api_servers, await_members, build_control_plane_specs, start_cluster,
 };
@@ -230,10 +230,11 @@ fn lose_and_replace_control_plane(
     let containers = list_worker_containers(kubectl)?;
     loss.users.await_working_contexts(&CONTROL_PLANES)?;
     agents.iter().try_for_each(|agent| agent.check_usage_since(kubectl))?;
+    let leases = HeldLeases::read(kubectl, loss.lost.name)?;
     machines.remove(loss.lost.name).context("the lost control plane was started")?.cut_power()?;
-    let cut = Instant::now();
+    let cut = SystemTime::now();
     check_cluster_survives_loss(loss, &containers)?;
-    check_takeover(kubectl, loss.lost.name, cut)?;
+    leases.check_takeover(kubectl, cut)?;
     // The user still has the kubeconfig from before the loss.
     loss.users.await_working_contexts(&loss.remaining)?;
     replace_lost_control_plane(env, loss, images)
