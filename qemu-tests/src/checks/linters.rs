@@ -1,5 +1,6 @@
 //! The formatters and linters of each language.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -73,9 +74,13 @@ pub(super) fn run_clippy(_: CheckOptions) -> Result<TestCounts> {
     Ok(ONE_PASSED)
 }
 
-/// Examines the modules that have tests or have changed since the release, and with `--long` all of them.
+/// Examines the modules that have tests or have changed since the release, and with `--long` all of them. A copy without
+/// history can't tell what has changed, and says so.
 pub(super) fn run_go_vet(options: CheckOptions) -> Result<TestCounts> {
-    let changed = git::list_changed_paths(RELEASED_COMMIT).unwrap_or_default();
+    let changed = git::list_changed_paths(RELEASED_COMMIT).unwrap_or_else(|| {
+        println!("       this copy lacks commit {RELEASED_COMMIT:.7}, so only --long examines modules without tests");
+        BTreeSet::new()
+    });
     let is_changed = |folder: &str| changed.iter().any(|path| path.starts_with(folder) && path.ends_with(".go"));
     let passed = vet_go_code(|folder| options.is_long || is_changed(folder))?;
     Ok(TestCounts { passed, failed: 0 })

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use image_builder::cache::CacheKey;
 
-/// The sources that can change a result.
+/// The sources that can change the result of a scenario or a slow check.
 const SOURCES: [&str; 6] = ["Cargo.toml", "Cargo.lock", "image", "init", "qemu-tests", "units"];
 
 /// A file with a line for each pass: the name of the check or scenario.

@@ -17,6 +17,7 @@ use crate::cleanup::CleanupProcess;
 use crate::lab::{Lab, Labs};
 use crate::machine::Backend;
 use crate::qemu::QemuBackend;
+use crate::released::{RELEASED_COMMIT, has_released_commit};
 use crate::runner::{self, Deadline, HostCapacity, JobOutcome, ScenarioJob};
 use crate::scenario::Schedule;
 use crate::summary::RunSummary;
@@ -106,11 +107,18 @@ pub(super) fn run_checks_and_scenarios(
     let mut results = Results { summary: RunSummary::default(), record: open_record(options)? };
     if let Some(record) = results.record.as_mut().filter(|_| is_whole) {
         let selected = checks.len() + jobs.len();
-        checks.retain(|check| !record.claim_pass(check.name));
+        // Linters and unit tests also read documents and settings, which are no part of the record's key.
+        checks.retain(|check| !((check.is_long || check.needs_release_programs) && record.claim_pass(check.name)));
         jobs.retain(|job| !record.claim_pass(job.scenario.name));
         println!("{} of {selected} tests have passed before with these sources", selected - checks.len() - jobs.len());
     }
     options.report_left_out(seed, &mut results.summary);
+    if !has_released_commit() && jobs.iter().any(|job| job.scenario.requirements.release == TestRelease::Released) {
+        let reason = format!("this copy lacks commit {RELEASED_COMMIT:.7} (git fetch --unshallow gets it)");
+        results
+            .summary
+            .add_not_run("the released programs: their scenario started from this checkout's image", &reason);
+    }
     let (last_checks, first_checks) = checks.into_iter().partition(|check| check.is_long);
     let mut builds = prepare::start_builds(options, &jobs);
     let mut duration = results.run_checks(options, first_checks, deadline);
