@@ -17,6 +17,7 @@ use image_builder::tools_tree::ToolsTree;
 
 use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
 use crate::machine::{ApiEndpoint, Backend, Machine, MachineSpec, StartMethod};
+use crate::slow_clock::{self, SlowClock};
 use crate::transcript::Transcript;
 use crate::wait::{PollOutcome, wait_until};
 
@@ -28,6 +29,8 @@ pub struct QemuBackend {
     tools: ToolsTree,
     image: OsImage,
     accelerator: Accelerator,
+    /// Only emulated machines need one.
+    slow_clock: Option<SlowClock>,
 }
 
 impl QemuBackend {
@@ -37,7 +40,8 @@ impl QemuBackend {
     /// The probe can't run.
     pub fn new(cache: &Cache, tools: ToolsTree, image: OsImage) -> Result<Self> {
         let accelerator = qemu::detect_accelerator(cache, &tools, &image.kernel())?;
-        Ok(Self { tools, image, accelerator })
+        let slow_clock = (accelerator == Accelerator::Tcg).then(|| SlowClock::install(cache)).transpose()?;
+        Ok(Self { tools, image, accelerator, slow_clock })
     }
 }
 
@@ -102,6 +106,8 @@ impl Backend for QemuBackend {
             true => qemu::NetworkBackend::User { port_forwards: vec![(port, 6443)] },
             false => qemu::NetworkBackend::None,
         };
+        // A machine that has neighbours must keep their time.
+        let slow_clock = self.slow_clock.as_ref().filter(|_| !is_on_test_network);
         let machine = qemu::MachineConfig {
             disk: drive(&spec.disk, false),
             boot_method,
@@ -116,6 +122,7 @@ impl Backend for QemuBackend {
             has_terminal: false,
             // A reboot ends the process. The test starts it again, possibly with other kernel parameters.
             extra_arguments: vec!["-no-reboot".into()],
+            environment: slow_clock.map(SlowClock::list_variables).unwrap_or_default(),
         };
         let start = || machine.start(&self.tools);
         let running = if is_on_test_network { test_network.run_inside(start)? } else { start() }?;
@@ -192,6 +199,7 @@ impl Drop for QemuMachine {
         // An error is ignored: a caller that can handle it has called `cut_power` itself. The threads that read the
         // logs then end, and the last one drops the process.
         let _ = self.cut_power();
+        slow_clock::remove_shared_memory(self.lock_process().pid());
     }
 }
 

@@ -388,6 +388,7 @@ fn configure_machine(
         folder: folder.to_path_buf(),
         has_terminal: true,
         extra_arguments: Vec::new(),
+        environment: Vec::new(),
     })
 }
 

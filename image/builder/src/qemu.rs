@@ -114,6 +114,8 @@ pub struct MachineConfig {
     pub has_terminal: bool,
     /// Further arguments for QEMU.
     pub extra_arguments: Vec<String>,
+    /// Environment variables for QEMU: `NAME=VALUE`.
+    pub environment: Vec<String>,
 }
 
 /// A machine that was started. Dropping it cuts the power.
@@ -134,7 +136,8 @@ impl MachineConfig {
         // QEMU appends to this file. If QEMU created it, everybody could read it.
         create_private_log(&self.folder.join(CONSOLE_LOG))?;
         let mut secret_files = Vec::new();
-        let mut command = tools.command("qemu-system-x86_64");
+        let mut command = tools.command("env");
+        command.args(&self.environment).arg("qemu-system-x86_64");
         command.args(self.build_arguments(tools, &mut secret_files)?);
         let log = self.folder.join("qemu.log");
         let log = File::create(&log).with_context(|| format!("Cannot create {}", log.display()))?;
