@@ -16,7 +16,7 @@ use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};
 use crate::etcd::backup::RECIPIENT_KEY_TYPE;
-use crate::etcd::offline_backup::write_offline_backup;
+use crate::etcd::offline_backup::{lies_in_folder, write_offline_backup};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
@@ -27,7 +27,7 @@ use crate::etcd::offline_backup::write_offline_backup;
     genisoimage -V backup -r -o backup.iso cluster.tar\n\
     and boot a new machine with that volume and: kubeboot.role=init kubeboot.restore=volume:backup/cluster.tar")]
 pub struct Args {
-    /// The file to write, with mode 0600; `-` is standard output
+    /// The file to write or replace, with mode 0600; `-` is standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: PathBuf,
     /// Read the mounted /var of a control plane that is switched off, also one of an older kubeboot. This backup is
@@ -58,10 +58,15 @@ fn save_offline_backup(args: &Args, var: &Path, target: &Target) -> Result<Exit,
         build_error(Exit::Failure, summary, reason, "give another file.")
     };
     let is_stdout = args.out.as_os_str() == "-";
+    if !is_stdout && lies_in_folder(&args.out, var) {
+        let reason = format!("{} lies in {}, which must stay unchanged", args.out.display(), var.display());
+        return Err(build_error(Exit::BadInput, summary, reason, "give a file outside that folder."));
+    }
     let file = if is_stdout { Ok(AnswerWriter::stdout()) } else { AnswerWriter::create_file(&args.out) };
     let mut file = file.map_err(write_error)?;
     let cluster = write_offline_backup(var, file.writer()).map_err(|error| {
-        let fix = "as root, give the folder on which a control plane's partition kubeboot-var is mounted.";
+        let fix = "as root, give the folder on which a control plane's partition kubeboot-var is mounted. If \
+            that is the folder, take the disk of another control plane.";
         build_error(Exit::Failure, summary, error, fix)
     })?;
     file.commit().map_err(write_error)?;
@@ -71,7 +76,7 @@ fn save_offline_backup(args: &Args, var: &Path, target: &Target) -> Result<Exit,
     let (name, id) = (args.out.to_string_lossy(), &cluster.id);
     let fingerprint = format_fingerprint(&compute_fingerprint(&cluster.identity_public_key()));
     let text = format!(
-        "{name} is NOT encrypted, and has every key of the cluster {id}\nThe cluster's fingerprint is {fingerprint}\n"
+        "{name} is NOT encrypted, and has every key of the cluster with the id {id}\nThe cluster's fingerprint is {fingerprint}\n"
     );
     print_result(args.output, &json!({"file": name, "cluster": id, "fingerprint": fingerprint}), &text)?;
     Ok(Exit::Success)

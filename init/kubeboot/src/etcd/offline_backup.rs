@@ -3,7 +3,8 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::path::Path;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
 use model::plan::record::ClusterRecord;
@@ -19,6 +20,8 @@ use crate::sys::random;
 
 /// A database consists of whole pages. etcdutl finds a snapshot's digest by the bytes beyond a multiple of this.
 const DATABASE_UNIT: u64 = 512;
+/// The number with which bbolt's first meta page begins, and its offset behind the page's header.
+const DATABASE_MAGIC: (u32, u64) = (0xED0C_DAED, 16);
 
 /// Writes the backup as a tar archive that is not encrypted. Returns the cluster's record in it.
 pub fn write_offline_backup(var: &Path, output: impl Write) -> Result<ClusterRecord, HostError> {
@@ -39,7 +42,8 @@ pub fn write_offline_backup(var: &Path, output: impl Write) -> Result<ClusterRec
         };
         entries.push((&path[1..], contents));
     }
-    let (length, snapshot) = read_as_snapshot(open_file(&var, paths::ETCD_DATABASE)?).context(paths::ETCD_DATABASE)?;
+    let snapshot = read_as_snapshot(open_file(&var, paths::ETCD_DATABASE)?);
+    let (length, snapshot) = snapshot.context(locate_file(&var, paths::ETCD_DATABASE).display())?;
     let mut archive = tar::Builder::new(output);
     for (name, contents) in &entries {
         append_entry(&mut archive, name, contents.len() as u64, contents.as_slice())?;
@@ -59,6 +63,11 @@ fn read_as_snapshot(mut database: File) -> Result<(u64, impl Read), HostError> {
     if !(1..MAX_BACKUP_LENGTH).contains(&length) || !length.is_multiple_of(DATABASE_UNIT) {
         return Err(HostError::unexpected(format!("expected whole pages and less than 8 GiB, found {length} bytes")));
     }
+    let mut magic = [0; 4];
+    database.read_exact_at(&mut magic, DATABASE_MAGIC.1)?;
+    if u32::from_le_bytes(magic) != DATABASE_MAGIC.0 {
+        return Err(HostError::unexpected("expected a database of etcd, found other data"));
+    }
     let mut hasher = Sha256::new();
     io::copy(&mut (&database).take(length), &mut hasher)?;
     database.rewind()?;
@@ -66,10 +75,21 @@ fn read_as_snapshot(mut database: File) -> Result<(u64, impl Read), HostError> {
     Ok((length + digest.len() as u64, database.take(length).chain(io::Cursor::new(digest))))
 }
 
-/// Opens the file that the machine had at `path`.
-fn open_file(var: &Path, path: &str) -> Result<File, HostError> {
+/// Whether writing `file` would change the folder `var`.
+pub fn lies_in_folder(file: &Path, var: &Path) -> bool {
+    let parent = std::path::absolute(file).and_then(|file| file.parent().unwrap_or(&file).canonicalize());
+    let Ok(var) = var.canonicalize() else { return false };
+    [parent, file.canonicalize()].into_iter().flatten().any(|place| place.starts_with(&var))
+}
+
+/// Returns where the folder has the file that the machine had at `path`.
+fn locate_file(var: &Path, path: &str) -> PathBuf {
     let stored = path.replacen(paths::KUBERNETES, paths::KUBERNETES_STATE, 1);
-    let file = var.join(stored.trim_start_matches("/var/"));
+    var.join(stored.trim_start_matches("/var/"))
+}
+
+fn open_file(var: &Path, path: &str) -> Result<File, HostError> {
+    let file = locate_file(var, path);
     let resolved = file.canonicalize().context(file.display())?;
     // A symbolic link on the disk must not bring a file of this computer into the backup.
     if !resolved.starts_with(var) || !resolved.is_file() {
@@ -84,7 +104,8 @@ fn read_small_file(var: &Path, path: &str) -> Result<Zeroizing<Vec<u8>>, HostErr
     let file = open_file(var, path)?;
     let length = file.metadata()?.len();
     if !(1..=limit).contains(&length) {
-        return Err(HostError::unexpected(format!("expected 1 to {limit} bytes, found {length}")).context(path));
+        let reason = format!("expected 1 to {limit} bytes, found {length}");
+        return Err(HostError::unexpected(reason).context(locate_file(var, path).display()));
     }
     let mut bytes = Zeroizing::new(Vec::with_capacity(length as usize));
     file.take(length).read_to_end(&mut bytes).context(path)?;
