@@ -87,7 +87,7 @@ pub struct CliOptions {
     #[arg(long, value_enum, value_name = "GROUP", num_args = 0..=1, default_missing_value = "all",
           conflicts_with_all = ["fast", "long", "bench", "mutations", "list"])]
     conformance: Option<conformance::ConformanceGroup>,
-    /// List the names of what would run, one per line; with --seed, what that seed selects
+    /// List the names of what would run, one per line; with --seed or --since, only the extras that they select
     #[arg(long)]
     list: bool,
     /// The paths by which extras are chosen.
@@ -283,7 +283,7 @@ impl CliOptions {
         for check in checks::CHECKS.iter().filter(|check| self.selects_check(check)) {
             lines += &format!("{}{}\n", check.name, if check.is_long { " (--long)" } else { "" });
         }
-        let selected = match self.seed {
+        let selected = match self.seed.or_else(|| self.since.as_ref().and_then(|_| self.chosen_seed().ok())) {
             _ if self.fast => Vec::new(),
             Some(seed) => self.selected_scenarios(seed),
             None if self.only.is_empty() && !self.long => scenarios::list_all()
