@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use image_builder::cache::Cache;
+use image_builder::hardware::Hardware;
 use image_builder::image::OsImage;
 use image_builder::qemu::{self, Accelerator, BootMethod, Drive, RunningMachine, find_free_port};
 use image_builder::tools_tree::ToolsTree;
 
+use crate::machine::dhcp::DhcpServer;
 use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
 use crate::machine::{ApiEndpoint, Backend, Machine, MachineSpec, StartMethod};
 use crate::slow_clock::{self, SlowClock};
 use crate::transcript::Transcript;
-use crate::wait::{PollOutcome, wait_until};
+use crate::wait::{PollOutcome, await_condition, wait_until};
 
 /// How often to check for new lines in QEMU's logs, and whether QEMU has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,7 +57,7 @@ impl Backend for QemuBackend {
     }
 
     fn has_keyboard(&self) -> bool {
-        // The console only writes to a file.
+        // The serial console only writes to a file. The keyboard belongs to the screen.
         false
     }
 
@@ -84,6 +86,7 @@ impl Backend for QemuBackend {
         let drive = |path: &Path, read_only| Drive { path: path.to_owned(), format: "raw", read_only };
         let boot_method = match spec.start_method {
             StartMethod::Firmware => BootMethod::Uefi { variable_store: spec.disk.with_extension("variables") },
+            StartMethod::Bios => BootMethod::Bios,
             StartMethod::Kernel => BootMethod::DirectKernel {
                 kernel: self.image.kernel(),
                 initrd: self.image.initrd(),
@@ -92,12 +95,17 @@ impl Backend for QemuBackend {
             StartMethod::BootEntry => bail!("{} needs user-mode Linux. Fix: leave --backend out", spec.name),
         };
         let (index, mut kernel_parameters) = (spec.network_index, spec.kernel_parameters.clone());
-        let is_on_test_network = index > 0 && spec.start_method == StartMethod::Firmware;
+        let has_neighbours = index > 0 && spec.start_method == StartMethod::Firmware;
+        let is_on_test_network = has_neighbours || spec.hardware.is_some();
+        let address = TestNetwork::machine_address(index);
+        let dhcp_server =
+            spec.hardware.map(|_| DhcpServer::start(test_network, index, &spec.log_folder)).transpose()?;
         let network = match spec.is_connected {
             true if is_on_test_network => {
-                let address = TestNetwork::machine_address(index);
-                kernel_parameters
-                    .push(format!("net.ifnames=0 ip={address}::{GATEWAY_ADDRESS}:255.255.255.0::eth0:off"));
+                if dhcp_server.is_none() {
+                    kernel_parameters
+                        .push(format!("net.ifnames=0 ip={address}::{GATEWAY_ADDRESS}:255.255.255.0::eth0:off"));
+                }
                 qemu::NetworkBackend::Tap {
                     interface: test_network.add_tap(index)?,
                     mac: TestNetwork::machine_mac_address(index),
@@ -107,8 +115,9 @@ impl Backend for QemuBackend {
             false => qemu::NetworkBackend::None,
         };
         // A machine that has neighbours must keep their time.
-        let slow_clock = self.slow_clock.as_ref().filter(|_| !is_on_test_network);
+        let slow_clock = self.slow_clock.as_ref().filter(|_| !has_neighbours);
         let machine = qemu::MachineConfig {
+            hardware: spec.hardware.unwrap_or(Hardware::VIRTIO),
             disk: drive(&spec.disk, false),
             boot_method,
             accelerator: self.accelerator,
@@ -135,8 +144,21 @@ impl Backend for QemuBackend {
             let source = LogFollower { log: log.clone(), file: None, process: Arc::clone(&process) };
             Transcript::record(source, &log.with_extension("copy"))
         });
-        let api_endpoint = ApiEndpoint { network_namespace: None, url: format!("https://127.0.0.1:{port}") };
-        Ok(Box::new(QemuMachine { name: spec.name.clone(), process, console: console?, report: report?, api_endpoint }))
+        let api_endpoint = match is_on_test_network {
+            true => ApiEndpoint {
+                network_namespace: Some(test_network.namespace().to_owned()),
+                url: format!("https://{address}:6443"),
+            },
+            false => ApiEndpoint { network_namespace: None, url: format!("https://127.0.0.1:{port}") },
+        };
+        Ok(Box::new(QemuMachine {
+            name: spec.name.clone(),
+            process,
+            console: console?,
+            report: report?,
+            api_endpoint,
+            _dhcp_server: dhcp_server,
+        }))
     }
 }
 
@@ -146,6 +168,7 @@ struct QemuMachine {
     console: Transcript,
     report: Transcript,
     api_endpoint: ApiEndpoint,
+    _dhcp_server: Option<DhcpServer>,
 }
 
 impl QemuMachine {
@@ -163,8 +186,23 @@ impl Machine for QemuMachine {
         &self.report
     }
 
-    fn type_line(&mut self, _line: &str) -> Result<()> {
-        bail!("{} has no keyboard", self.name)
+    fn type_line(&mut self, line: &str) -> Result<()> {
+        ensure!(line.bytes().all(|byte| byte.is_ascii_lowercase()), "only letters can be typed on {}", self.name);
+        line.chars().map(String::from).chain(["ret".into()]).try_for_each(|key| self.lock_process().press_key(&key))
+    }
+
+    fn attach_volume(&mut self, image: &Path) -> Result<()> {
+        self.lock_process().insert_cd(image)
+    }
+
+    fn count_lit_pixels(&mut self) -> Result<usize> {
+        let file = self.console.log_path().with_file_name("screen.ppm");
+        std::fs::write(&file, "").context("can't create a screenshot")?;
+        self.lock_process().request_screenshot(&file)?;
+        await_condition("a screenshot", || {
+            let count = std::fs::read(&file).ok().and_then(|picture| count_lit_pixels(&picture));
+            PollOutcome::from_result(count.ok_or("it is not complete"))
+        })
     }
 
     fn press_power_button(&mut self) -> Result<()> {
@@ -201,6 +239,13 @@ impl Drop for QemuMachine {
         let _ = self.cut_power();
         slow_clock::remove_shared_memory(self.lock_process().pid());
     }
+}
+
+/// Counts the pixels that are not black in a picture as QEMU writes it. None while the picture is not complete.
+fn count_lit_pixels(ppm: &[u8]) -> Option<usize> {
+    let [_, size, _, pixels] = ppm.splitn(4, |byte| *byte == b'\n').collect::<Vec<_>>()[..] else { return None };
+    let count: Option<usize> = str::from_utf8(size).ok()?.split(' ').map(|side| side.parse::<usize>().ok()).product();
+    (pixels.len() == 3 * count?).then(|| pixels.chunks(3).filter(|pixel| *pixel != [0; 3]).count())
 }
 
 /// Reads a growing log until QEMU has ended.

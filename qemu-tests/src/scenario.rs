@@ -228,6 +228,7 @@ impl<'a> TestEnvironment<'a> {
             ],
             credentials: Vec::new(),
             is_connected: true,
+            hardware: None,
         }
     }
 

@@ -376,6 +376,7 @@ fn configure_machine(
     kernel_parameters.push(format!("kubeboot.admin=\"{}\"", admin.ssh_public_key()));
     kernel_parameters.extend(parameters);
     Ok(MachineConfig {
+        hardware: crate::hardware::Hardware::VIRTIO,
         disk: Drive { path: disk, format: "raw", read_only: false },
         boot_method,
         accelerator,

@@ -14,6 +14,7 @@ pub mod cache;
 pub mod command;
 pub mod components;
 pub mod debian_mirrors;
+pub mod hardware;
 pub mod host;
 pub mod image;
 pub mod kubeboot_binary;

@@ -9,10 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
+use serde_json::{Value, json};
 
 use crate::cache::{Cache, CacheKey, EntryCheck};
+use crate::hardware::{GUEST_AGENT_SOCKET, Hardware, SEED_DEVICE};
 use crate::tools_tree::ToolsTree;
 
 /// The log of the first serial port, in the machine's folder.
@@ -43,6 +45,8 @@ pub enum BootMethod {
         /// The file with the UEFI variables. It is created if missing.
         variable_store: PathBuf,
     },
+    /// Boots the disk with a legacy BIOS, which the image does not support.
+    Bios,
     /// Boots the kernel directly, without firmware or boot loader.
     DirectKernel {
         /// The kernel's file.
@@ -87,6 +91,8 @@ pub struct Drive {
 /// The configuration of a machine.
 #[derive(Debug, Clone)]
 pub struct MachineConfig {
+    /// Its devices.
+    pub hardware: Hardware,
     /// The disk that the machine boots from.
     pub disk: Drive,
     /// How the machine boots.
@@ -133,6 +139,11 @@ impl MachineConfig {
     /// # Errors
     /// A file cannot be created, or QEMU does not start.
     pub fn start(&self, tools: &ToolsTree) -> Result<RunningMachine> {
+        ensure!(
+            self.hardware.smbios.is_empty()
+                || matches!(self.network, NetworkBackend::Tap { .. } | NetworkBackend::None),
+            "A machine with a platform's SMBIOS strings could reach this host's metadata service. Fix: use a tap device"
+        );
         // QEMU appends to this file. If QEMU created it, everybody could read it.
         create_private_log(&self.folder.join(CONSOLE_LOG))?;
         let mut secret_files = Vec::new();
@@ -161,10 +172,11 @@ impl MachineConfig {
         self.add_hardware_arguments(&mut arguments);
         self.add_boot_arguments(tools, &mut arguments)?;
         arguments.option("-drive", self.disk.to_argument("disk0"));
-        arguments.option("-device", "virtio-blk-pci,drive=disk0,bootindex=1");
         for (index, volume) in self.volumes.iter().enumerate() {
             arguments.option("-drive", volume.to_argument(&format!("volume{index}")));
-            arguments.option("-device", format!("virtio-blk-pci,drive=volume{index}"));
+        }
+        for device in self.hardware.list_storage_devices(self.volumes.len()) {
+            arguments.option("-device", device);
         }
         self.add_network_arguments(&mut arguments);
         for (index, (name, value)) in self.credentials.iter().enumerate() {
@@ -183,7 +195,7 @@ impl MachineConfig {
             Accelerator::Tcg => ("tcg,thread=multi", "max"),
         };
         arguments.flag("-nodefaults").flag("-no-user-config");
-        arguments.option("-machine", "q35,smm=off,sata=off").option("-accel", accelerator);
+        arguments.option("-machine", self.hardware.machine_type()).option("-accel", accelerator);
         arguments.option("-cpu", processor).option("-smp", self.cpus.to_string());
         arguments.option("-m", self.memory_mib.to_string()).option("-display", "none");
         arguments.option("-qmp", "stdio").option("-run-with", "exit-with-parent=on");
@@ -194,9 +206,22 @@ impl MachineConfig {
         } else {
             format!("file,id=console,path={folder}/{CONSOLE_LOG},append=on")
         };
-        arguments.option("-chardev", console).option("-serial", "chardev:console");
+        if self.hardware.has_serial_console {
+            arguments.option("-chardev", console).option("-device", "isa-serial,chardev=console,index=0");
+        }
         arguments.option("-chardev", format!("file,id=report,path={folder}/report.jsonl,append=on"));
-        arguments.option("-serial", "chardev:report");
+        arguments.option("-device", "isa-serial,chardev=report,index=1");
+        if self.hardware.has_screen {
+            arguments.option("-device", "VGA");
+        }
+        if self.hardware.has_guest_agent {
+            let socket = format!("socket,id=agent,path={GUEST_AGENT_SOCKET},abstract=on,server=on,wait=off");
+            arguments.option("-chardev", socket).option("-device", "virtio-serial-pci");
+            arguments.option("-device", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0");
+        }
+        for table in self.hardware.smbios {
+            arguments.option("-smbios", *table);
+        }
     }
 
     fn add_boot_arguments(&self, tools: &ToolsTree, arguments: &mut Arguments) -> Result<()> {
@@ -217,6 +242,7 @@ impl MachineConfig {
                     arguments.option("-smbios", format!("type=11,value={text}"));
                 }
             }
+            BootMethod::Bios => {}
             BootMethod::DirectKernel { kernel, initrd, command_line } => {
                 arguments.option("-kernel", kernel.display().to_string());
                 arguments.option("-initrd", initrd.display().to_string());
@@ -236,7 +262,7 @@ impl MachineConfig {
             }
             NetworkBackend::Tap { interface, mac } => {
                 arguments.option("-netdev", format!("tap,id=net0,ifname={interface},script=no,downscript=no"));
-                arguments.option("-device", format!("virtio-net-pci,netdev=net0,mac={mac},romfile="));
+                arguments.option("-device", format!("{},netdev=net0,mac={mac},romfile=", self.hardware.card));
             }
             NetworkBackend::None => {}
         }
@@ -352,6 +378,34 @@ impl RunningMachine {
     /// QEMU has ended.
     pub fn reset(&mut self) -> Result<()> {
         self.send_command(r#"{"execute":"system_reset"}"#)
+    }
+
+    /// Inserts a raw image into the CD drive.
+    ///
+    /// # Errors
+    /// QEMU has ended.
+    pub fn insert_cd(&mut self, image: &Path) -> Result<()> {
+        self.execute("blockdev-change-medium", &json!({"id": SEED_DEVICE, "filename": image, "format": "raw"}))
+    }
+
+    /// Presses and releases the key with this name of QEMU, such as `a` or `ret`.
+    ///
+    /// # Errors
+    /// QEMU has ended.
+    pub fn press_key(&mut self, key: &str) -> Result<()> {
+        self.execute("send-key", &json!({"keys": [{"type": "qcode", "data": key}], "hold-time": 20}))
+    }
+
+    /// Asks QEMU to write a picture of the screen in the format PPM, and returns at once.
+    ///
+    /// # Errors
+    /// QEMU has ended.
+    pub fn request_screenshot(&mut self, file: &Path) -> Result<()> {
+        self.execute("screendump", &json!({"filename": file}))
+    }
+
+    fn execute(&mut self, command: &str, arguments: &Value) -> Result<()> {
+        self.send_command(&json!({"execute": command, "arguments": arguments}).to_string())
     }
 
     /// Waits until QEMU has ended.

@@ -1,13 +1,15 @@
 //! Machines as scenarios see them, independent of the backend.
 
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
+use image_builder::hardware::Hardware;
 
 use crate::transcript::Transcript;
 
+pub mod dhcp;
 pub mod network;
 pub mod report_channel;
 
@@ -16,6 +18,8 @@ pub mod report_channel;
 pub enum StartMethod {
     /// UEFI firmware, boot loader and unified kernel image.
     Firmware,
+    /// A legacy BIOS.
+    Bios,
     /// The backend itself loads the image's kernel and initrd.
     Kernel,
     /// User-mode Linux starts the boot entry that systemd-boot would choose, with its own kernel.
@@ -47,6 +51,9 @@ pub struct MachineSpec {
     pub credentials: Vec<(String, Vec<u8>)>,
     /// Whether the machine has an address and a default route.
     pub is_connected: bool,
+    /// The devices of another platform, which need QEMU. Such a machine is on the test's network, which has no uplink,
+    /// and gets its address from dnsmasq.
+    pub hardware: Option<Hardware>,
 }
 
 /// A disk in addition to the machine's own.
@@ -79,6 +86,18 @@ pub trait Machine: Send {
     /// # Errors
     /// The machine has stopped.
     fn type_line(&mut self, line: &str) -> Result<()>;
+
+    /// Gives a running machine its first volume: as a new disk, or as a CD in its empty drive.
+    ///
+    /// # Errors
+    /// The machine has stopped.
+    fn attach_volume(&mut self, image: &Path) -> Result<()>;
+
+    /// Counts the pixels of the screen that are not black, and keeps the picture with the logs.
+    ///
+    /// # Errors
+    /// The machine has no screen.
+    fn count_lit_pixels(&mut self) -> Result<usize>;
 
     /// Requests an orderly shutdown, as the power button does.
     ///

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
@@ -204,6 +204,14 @@ impl Machine for UmlMachine {
         self.keyboard.write_all(format!("{line}\n").as_bytes()).with_context(|| format!("can't type to {}", self.name))
     }
 
+    fn attach_volume(&mut self, image: &Path) -> Result<()> {
+        mconsole::send_command(&self.mconsole_socket, &format!("config ubd1r={}", image.display()))
+    }
+
+    fn count_lit_pixels(&mut self) -> Result<usize> {
+        anyhow::bail!("user-mode Linux has no screen")
+    }
+
     fn press_power_button(&mut self) -> Result<()> {
         mconsole::send_command(&self.mconsole_socket, "cad")
             .with_context(|| format!("{} does not accept Ctrl-Alt-Del", self.name))
@@ -277,6 +285,7 @@ mod tests {
             kernel_parameters: vec!["kubeboot.role=init".into()],
             credentials: vec![("kubeboot.role".into(), b"init".to_vec())],
             is_connected: true,
+            hardware: None,
         }
     }
 

@@ -1,0 +1,106 @@
+//! The devices of a machine in QEMU. Tests choose those of other hypervisors and of clouds.
+
+/// The mainboard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Chipset {
+    /// PCI Express, and no IDE controller.
+    Q35,
+    /// PCI, with an IDE controller.
+    I440fx,
+}
+
+/// How a disk or a CD drive is connected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskBus {
+    /// virtio-blk, which has no CD drives.
+    Virtio,
+    /// NVMe, which has no CD drives.
+    Nvme,
+    /// The controller of [`Chipset::I440fx`].
+    Ide,
+    /// An AHCI controller.
+    Sata,
+    /// This controller of QEMU, such as `virtio-scsi-pci` or `pvscsi`.
+    Scsi(&'static str),
+    /// A USB stick.
+    Usb,
+}
+
+/// The devices of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hardware {
+    /// The mainboard.
+    pub chipset: Chipset,
+    /// The bus of the disk that the machine boots from.
+    pub disk_bus: DiskBus,
+    /// The bus of the first volume. If the bus has CD drives, the volume is a CD, and a machine without volumes has an
+    /// empty drive. Further volumes use virtio.
+    pub seed_bus: DiskBus,
+    /// QEMU's name of the network card.
+    pub card: &'static str,
+    /// Whether there is a graphics card.
+    pub has_screen: bool,
+    /// Whether there is a first serial port. The second one, for reports, is always there.
+    pub has_serial_console: bool,
+    /// Whether the socket [`GUEST_AGENT_SOCKET`] leads to the guest agent.
+    pub has_guest_agent: bool,
+    /// Values of `-smbios`, such as `type=1,manufacturer=Hetzner`. A guest that takes itself for a cloud's asks the
+    /// metadata address, so a machine with these can't be on QEMU's user network.
+    pub smbios: &'static [&'static str],
+}
+
+/// The abstract name of the guest agent's socket, in QEMU's network namespace.
+pub const GUEST_AGENT_SOCKET: &str = "guest-agent";
+/// QEMU's id of the device with the first volume.
+pub(crate) const SEED_DEVICE: &str = "seed";
+
+impl Hardware {
+    /// The fewest and fastest devices.
+    pub const VIRTIO: Self = Self {
+        chipset: Chipset::Q35,
+        disk_bus: DiskBus::Virtio,
+        seed_bus: DiskBus::Virtio,
+        card: "virtio-net-pci",
+        has_screen: false,
+        has_serial_console: true,
+        has_guest_agent: false,
+        smbios: &[],
+    };
+
+    /// Returns the value of `-machine`.
+    pub(crate) fn machine_type(&self) -> &'static str {
+        match self.chipset {
+            Chipset::Q35 => "q35,smm=off,sata=off",
+            Chipset::I440fx => "pc,smm=off",
+        }
+    }
+
+    /// Returns the values of `-device` for the drives `disk0`, `volume0`, `volume1` and so on.
+    pub(crate) fn list_storage_devices(&self, volume_count: usize) -> Vec<String> {
+        let mut devices = self.disk_bus.list_devices(0, "hd", "drive=disk0,bootindex=1");
+        let has_cd_drive = matches!(self.seed_bus, DiskBus::Ide | DiskBus::Sata | DiskBus::Scsi(_));
+        if volume_count > 0 || has_cd_drive {
+            let medium = if volume_count > 0 { ",drive=volume0" } else { "" };
+            devices.extend(self.seed_bus.list_devices(1, "cd", &format!("id={SEED_DEVICE}{medium}")));
+        }
+        devices.extend((1..volume_count).map(|index| format!("virtio-blk-pci,drive=volume{index}")));
+        devices
+    }
+}
+
+impl DiskBus {
+    /// Returns the controller, if the bus needs one, and the drive. `kind` is `hd` or `cd`.
+    fn list_devices(self, index: u8, kind: &str, properties: &str) -> Vec<String> {
+        let behind = |controller: &str, drive: &str| {
+            vec![format!("{controller},id=storage{index}"), format!("{drive},bus=storage{index}.0,{properties}")]
+        };
+        match self {
+            Self::Virtio => vec![format!("virtio-blk-pci,{properties}")],
+            Self::Nvme => vec![format!("nvme,serial=disk{index},{properties}")],
+            Self::Ide => vec![format!("ide-{kind},bus=ide.{index},{properties}")],
+            Self::Sata => behind("ahci", &format!("ide-{kind}")),
+            Self::Scsi(controller) => behind(controller, &format!("scsi-{kind}")),
+            Self::Usb => behind("qemu-xhci", "usb-storage"),
+        }
+    }
+}
