@@ -38,6 +38,8 @@ pub struct Hardware {
     pub seed_bus: DiskBus,
     /// QEMU's name of the network card.
     pub card: &'static str,
+    /// QEMU's name of a second card, which is connected to nothing.
+    pub spare_card: Option<&'static str>,
     /// Whether there is a graphics card.
     pub has_screen: bool,
     /// Whether there is a first serial port. The second one, for reports, is always there.
@@ -61,6 +63,7 @@ impl Hardware {
         disk_bus: DiskBus::Virtio,
         seed_bus: DiskBus::Virtio,
         card: "virtio-net-pci",
+        spare_card: None,
         has_screen: false,
         has_serial_console: true,
         has_guest_agent: false,

@@ -25,9 +25,9 @@ const MAX_DOWNLOAD_BYTES: u64 = 300 << 20;
 /// The kind of machine that the image is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Platform {
-    /// Virtual machines: a small kernel without hardware drivers.
+    /// Virtual machines: with a guest agent, and without drivers for graphics cards.
     Vm,
-    /// Bare metal: the generic kernel.
+    /// Bare metal: it also boots from RAID controllers, USB and SD cards.
     Metal,
 }
 
@@ -133,6 +133,7 @@ pub fn build_image(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs) -> Re
     let key = CacheKey::builder("image 2")
         .input("tools", tools.cache_key().as_str())
         .input("options", format!("{:?}", inputs.options))
+        .input("boot code", crate::bios_notice::assemble_boot_code())
         .files("mkosi", &repository.join("image/mkosi"))?
         .files("units", &repository.join("units"))?
         .files("kubeboot", &inputs.kubeboot)?
@@ -245,7 +246,9 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     mkosi.args(inputs.options.kernel_parameters.iter().map(|parameter| format!("--kernel-command-line={parameter}")));
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
+    crate::drivers::check_drivers(tools, &output)?;
     collect_mkosi_output(&output, folder)?;
+    crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
     if is_shipped {
         check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?)?;
     }

@@ -9,11 +9,13 @@
 )]
 
 pub mod admin_key;
+mod bios_notice;
 pub mod boot;
 pub mod cache;
 pub mod command;
 pub mod components;
 pub mod debian_mirrors;
+mod drivers;
 pub mod hardware;
 pub mod host;
 pub mod image;

@@ -211,6 +211,9 @@ impl MachineConfig {
         }
         arguments.option("-chardev", format!("file,id=report,path={folder}/report.jsonl,append=on"));
         arguments.option("-device", "isa-serial,chardev=report,index=1");
+        if let Some(card) = self.hardware.spare_card {
+            arguments.option("-device", format!("{card},romfile="));
+        }
         if self.hardware.has_screen {
             arguments.option("-device", "VGA");
         }

@@ -1,0 +1,73 @@
+//! Checks that an image has the drivers of each platform. mkosi ignores a name that fits no module, and QEMU can't
+//! emulate the devices of Hyper-V, Xen and most clouds.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command::capture_output;
+use crate::tools_tree::ToolsTree;
+
+/// A platform, the modules that lead to its disk and so belong in the initrd, and its other modules.
+const DRIVERS: &[(&str, &[&str], &[&str])] = &[
+    (
+        "Proxmox, libvirt, OpenStack, Hetzner and Oracle",
+        &["virtio_pci", "virtio_blk", "virtio_scsi", "sym53c8xx", "ahci", "ata_piix", "sd_mod", "sr_mod"],
+        &["virtio_net", "e1000", "e1000e", "8139cp", "virtio_console", "isofs", "usb_storage", "usbhid"],
+    ),
+    ("vSphere", &["vmw_pvscsi", "mptspi", "mptsas", "nvme"], &["vmxnet3", "e1000e", "vmw_vsock_vmci_transport"]),
+    ("VirtualBox", &["ahci", "ata_piix"], &["e1000", "pcnet32"]),
+    ("Hyper-V", &["hv_vmbus", "hv_storvsc"], &["hv_netvsc", "hv_utils", "hyperv_keyboard"]),
+    ("XCP-ng", &["xen_blkfront"], &["xen_netfront"]),
+    ("AWS", &["nvme"], &["ena", "ixgbevf"]),
+    ("Google Cloud", &["virtio_scsi", "nvme"], &["gve", "idpf"]),
+    ("Azure", &["hv_storvsc", "pci_hyperv", "nvme"], &["mana", "mlx4_en", "mlx5_core", "udf"]),
+];
+
+/// Checks the results in mkosi's output folder. `image/mkosi/mkosi.finalize` has written the two lists there.
+pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path) -> Result<()> {
+    let read = |name| fs::read_to_string(output.join(name)).with_context(|| format!("mkosi wrote no {name}"));
+    let mut list = tools.command("sh");
+    list.args(["-c", "zstdcat --force \"$0\" | cpio --list --quiet"])
+        .arg(output.join("kubeboot.kernel-modules-initrd"));
+    let initrd = capture_output(&mut list, "list the initrd's modules")?;
+    let missing = list_missing_drivers(&read("modules.builtin")?, &initrd, &read("modules.installed")?);
+    ensure!(
+        missing.is_empty(),
+        "The image lacks drivers: {}. Fix: correct KernelInitrdModules= or RemoveFiles= in image/mkosi",
+        missing.join("; ")
+    );
+    Ok(())
+}
+
+/// Each argument has the path of a module on each line.
+fn list_missing_drivers(built_in: &str, initrd: &str, root: &str) -> Vec<String> {
+    let [initrd, root] = [initrd, root].map(|paths| -> BTreeSet<String> {
+        let files = built_in.lines().chain(paths.lines()).filter_map(|path| path.rsplit('/').next());
+        files.filter_map(|file| Some(file.split_once(".ko")?.0.replace('-', "_"))).collect()
+    });
+    let mut missing = Vec::new();
+    for (platform, early, later) in DRIVERS {
+        for (names, present, place) in [(early, &initrd, "initrd"), (later, &root, "root file system")] {
+            let names = names.iter().filter(|name| !present.contains(**name));
+            missing.extend(names.map(|name| format!("{name} in the {place}, for {platform}")));
+        }
+    }
+    missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_driver_must_be_in_the_initrd_or_built_in() {
+        let names = DRIVERS.iter().flat_map(|(_, early, later)| early.iter().chain(*later));
+        let all: String = names.map(|name| format!("kernel/{}.ko.xz\n", name.replace('_', "-"))).collect();
+        let initrd = all.replace("xen-blkfront", "other");
+        assert_eq!(list_missing_drivers("", &initrd, &all), ["xen_blkfront in the initrd, for XCP-ng"]);
+        assert!(list_missing_drivers("kernel/xen-blkfront.ko\n", &initrd, &all).is_empty());
+    }
+}
