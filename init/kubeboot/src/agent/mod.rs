@@ -11,6 +11,7 @@ mod clock_watch;
 mod cluster_upgrade;
 mod endpoints;
 mod schedule;
+mod screen;
 mod startup;
 mod watches;
 
@@ -123,6 +124,9 @@ impl<'a> Agent<'a> {
         // This comes before every step that may wait forever, because an admin who looks for a fault connects now.
         self.serve_admins();
         self.start_discovery();
+        if let Err(error) = screen::start_thread(self.root, &self.this_node, &self.api_client) {
+            warn!("the screen does not show this node's health: {error}");
+        }
         let mut watch = ClockWatch::new(clock::unix_seconds(), clock::monotonic());
         self.await_etcd_vote(&mut watch, events)?;
         let has_pod_cidr = self.await_api_server(&mut watch, events);

@@ -1,31 +1,31 @@
 //! The console: shows text to a person in front of the machine and reads answers, without a login.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, ErrorKind, IsTerminal, Write as _};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::OpenOptionsExt as _;
 
 use model::console_text::ColorMode;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::libc;
 use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
 
 use crate::machine::event_log::write_with_timeout;
 use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
+use crate::sys::terminals::open_consoles;
 
 /// Limits an input line, in bytes. The rest of a longer line is dropped.
 const MAX_LINE_LENGTH: usize = 512;
 
-/// Prints text and reads answers. A service prints to standard output, which is the journal, and to `/dev/console`. A
+/// Prints text and reads answers. A service prints to standard output, which is the journal, and to every console. A
 /// command that a person runs in a terminal prints only to that terminal.
 pub struct Console {
-    device: Option<File>,
+    /// Questions go to the first one.
+    devices: Vec<File>,
     stdout_is_terminal: bool,
     /// Whether standard input is a terminal.
     is_interactive: bool,
-    /// Text held back from `/dev/console`, while output is held.
+    /// Text held back from the devices, while output is held.
     held_text: Option<String>,
 }
 
@@ -38,17 +38,31 @@ impl Console {
     /// Opens the console. Never fails: a boot must not stop because nobody can read its messages.
     pub fn open(root: &SystemRoot) -> Self {
         let stdout_is_terminal = io::stdout().is_terminal();
-        let device = if stdout_is_terminal { None } else { open_device(root).ok() };
-        Console { device, stdout_is_terminal, is_interactive: is_interactive(), held_text: None }
+        let devices = if stdout_is_terminal { Vec::new() } else { open_consoles(root) };
+        Console { devices, stdout_is_terminal, is_interactive: is_interactive(), held_text: None }
     }
 
-    /// For tests: uses only `/dev/console`, whatever standard input and output are.
+    /// Opens each console by itself, for a dialogue with the person in front of it.
+    pub fn open_each(root: &SystemRoot) -> Vec<Self> {
+        if is_interactive() {
+            return vec![Console::open(root)];
+        }
+        // A serial port that does not exist can be opened, but is no terminal.
+        let terminals = open_consoles(root).into_iter().filter(IsTerminal::is_terminal);
+        terminals.map(|terminal| Console::from_devices(vec![terminal])).collect()
+    }
+
+    fn from_devices(devices: Vec<File>) -> Self {
+        Console { devices, stdout_is_terminal: false, is_interactive: false, held_text: None }
+    }
+
+    /// For tests: uses only the consoles, whatever standard input and output are.
     #[cfg(test)]
     pub(crate) fn open_device_only(root: &SystemRoot) -> Self {
-        Console { device: open_device(root).ok(), stdout_is_terminal: false, is_interactive: false, held_text: None }
+        Console::from_devices(open_consoles(root))
     }
 
-    /// Holds back later text for `/dev/console`. The journal and a person's terminal still get it at once.
+    /// Holds back later text for the consoles. The journal and a person's terminal still get it at once.
     pub fn hold_output(&mut self) {
         self.held_text.get_or_insert_default();
     }
@@ -67,7 +81,7 @@ impl Console {
 
     /// Returns the color modes for the two destinations of [`Console::print`]: standard output, then the screen.
     fn color_modes(&self) -> (ColorMode, ColorMode) {
-        let screen = self.stdout_is_terminal || self.device.as_ref().is_some_and(IsTerminal::is_terminal);
+        let screen = self.stdout_is_terminal || self.devices.iter().any(IsTerminal::is_terminal);
         (choose_color_mode(self.stdout_is_terminal), choose_color_mode(screen))
     }
 
@@ -106,11 +120,7 @@ impl Console {
     }
 
     fn write_to_device(&mut self, text: &str) {
-        if let Some(device) = &mut self.device
-            && write_with_timeout(device, text.as_bytes()).is_err()
-        {
-            self.device = None;
-        }
+        self.devices.retain_mut(|device| write_with_timeout(device, text.as_bytes()).is_ok());
     }
 
     /// Asks for one line. Returns `None` at the end of the input, or without a console.
@@ -144,7 +154,7 @@ impl Console {
             out.write_all(question.as_bytes()).and_then(|()| out.flush())?;
             return read_line(&mut stdin.lock());
         }
-        let Some(device) = &mut self.device else { return Ok(None) };
+        let Some(device) = self.devices.first_mut() else { return Ok(None) };
         let terminal = device.try_clone()?;
         let _guard = disable_echo(terminal.as_fd());
         write_with_timeout(device, question.as_bytes())?;
@@ -157,7 +167,7 @@ impl Console {
 }
 
 /// Disables the terminal's echo, except for the end of a line, until it is dropped. If a signal ends the process, the
-/// shell or systemd (`TTYReset=`) restores the terminal.
+/// shell restores the terminal.
 struct EchoGuard<'a> {
     terminal: BorrowedFd<'a>,
     previous: Termios,
@@ -191,14 +201,6 @@ fn ensure_newline(mut text: String) -> String {
         text.push('\n');
     }
     text
-}
-
-fn open_device(root: &SystemRoot) -> io::Result<File> {
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .custom_flags(libc::O_NOCTTY | libc::O_NONBLOCK | libc::O_CLOEXEC)
-        .open(root.path("/dev/console"))
 }
 
 /// Reads up to a newline, and keeps the first [`MAX_LINE_LENGTH`] bytes. Replaces invalid UTF-8.
@@ -302,8 +304,28 @@ mod tests {
             let (secret, name) = asking.join().unwrap();
             assert_eq!((secret.unwrap().as_str(), name.unwrap().as_str()), ("kb1w-secret", "w-1"));
         });
-        let flags = OFlag::from_bits_retain(fcntl(console.device.as_ref().unwrap(), FcntlArg::F_GETFL).unwrap());
+        let flags = OFlag::from_bits_retain(fcntl(&console.devices[0], FcntlArg::F_GETFL).unwrap());
         assert!(flags.contains(OFlag::O_NONBLOCK), "a stuck serial line must not block later output");
+    }
+
+    #[test]
+    fn every_working_console_gets_the_text_except_the_event_device() {
+        let (_folder, root) = create_test_machine();
+        let active = "/sys/class/tty/console/active";
+        let files = [
+            (active, "tty0 hvc0 ttyS0\n"),
+            (model::paths::REPORT_DEVICE, "hvc0"),
+            ("/dev/tty0", ""),
+            ("/dev/hvc0", ""),
+        ];
+        for (path, text) in files {
+            std::fs::create_dir_all(root.path(path).parent().unwrap()).unwrap();
+            std::fs::write(root.path(path), text).unwrap();
+        }
+        std::os::unix::fs::symlink("/dev/full", root.path("/dev/console")).unwrap();
+        Console::open_device_only(&root).print(|_| "text".to_owned());
+        let read = |path| std::fs::read_to_string(root.path(path)).unwrap();
+        assert_eq!(["/dev/tty0", "/dev/hvc0"].map(read), ["text\n", ""]);
     }
 
     #[test]

@@ -35,6 +35,12 @@ fn start_log(levels: Targets, adds_syslog_prefix: bool) {
             Level::ERROR | Level::WARN => std::io::stderr().write_all(line.as_bytes()),
             _ => std::io::stdout().write_all(line.as_bytes()),
         };
+        if adds_syslog_prefix && matches!(level, Level::ERROR | Level::WARN) {
+            // The journal passes the line on only to /dev/console.
+            for mut console in super::terminals::open_other_consoles(&super::root::SystemRoot::host()) {
+                let _ = console.write_all(format_line(level, text, false).as_bytes());
+            }
+        }
     };
     let subscriber = tracing_subscriber::registry().with(levels).with(LineLayer(write_line));
     // Fails only if the process has a log already.

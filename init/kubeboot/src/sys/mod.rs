@@ -19,4 +19,5 @@ pub(crate) mod sample;
 pub mod supervise;
 pub mod systemd;
 pub(crate) mod tcp;
+pub mod terminals;
 pub mod wait;

@@ -1,6 +1,7 @@
 //! Texts for the console. The functions here only format values; `machine::console` prints the texts.
 
 mod error_report;
+pub mod screen;
 pub mod table;
 pub mod tokens;
 mod welcome;

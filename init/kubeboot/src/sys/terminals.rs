@@ -1,0 +1,35 @@
+//! The terminals that the kernel uses as consoles. `/dev/console` leads only to the last one, which may be a serial
+//! port that the machine does not have.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+
+use model::paths;
+use nix::libc;
+
+use crate::sys::root::SystemRoot;
+
+/// Opens every console, `/dev/console` first.
+pub fn open_consoles(root: &SystemRoot) -> Vec<File> {
+    open_terminal(root, "console").into_iter().chain(open_other_consoles(root)).collect()
+}
+
+/// Opens the consoles that `/dev/console` does not lead to, except one that carries this boot's events.
+pub fn open_other_consoles(root: &SystemRoot) -> Vec<File> {
+    let read = |path| fs::read_to_string(root.path(path)).unwrap_or_default();
+    let (active, event_device) = (read("/sys/class/tty/console/active"), read(paths::REPORT_DEVICE));
+    let names = active.split_whitespace().rev().skip(1).filter(|name| *name != event_device);
+    names.filter_map(|name| open_terminal(root, name).ok()).collect()
+}
+
+/// Opens the first virtual terminal, if the machine has a screen that shows it.
+pub fn open_screen(root: &SystemRoot) -> Option<File> {
+    root.path("/sys/class/graphics/fb0").exists().then(|| open_terminal(root, "tty1").ok()).flatten()
+}
+
+/// Neither the call nor a later write waits for a stuck serial line.
+fn open_terminal(root: &SystemRoot, name: &str) -> io::Result<File> {
+    let flags = libc::O_NOCTTY | libc::O_NONBLOCK;
+    OpenOptions::new().read(true).write(true).custom_flags(flags).open(root.path("/dev").join(name))
+}
