@@ -4,7 +4,7 @@ use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-use crate::facts::Facts;
+use crate::facts::{Fact, Facts};
 use crate::hex::encode_hex;
 use crate::settings::redaction::contains_token;
 use crate::settings::{Settings, normalize_node_name};
@@ -90,6 +90,17 @@ pub fn choose_node_name(facts: &Facts, settings: &Settings) -> String {
     })
 }
 
+impl Facts {
+    /// Takes the name that a DHCP server offers, unless the machine has one. A name that is too long for a node loses
+    /// its domain.
+    pub fn adopt_dhcp_host_name(&mut self, name: &str) {
+        if self.host_name.known().is_none_or(|own| is_default_host_name(own)) {
+            let short = name.split('.').next().filter(|_| name.len() > MAX_NODE_NAME_LENGTH);
+            self.host_name = Fact::Known(short.unwrap_or(name).to_owned());
+        }
+    }
+}
+
 /// Host names that the kernel, systemd and images start with. They identify no machine.
 fn is_default_host_name(name: &str) -> bool {
     matches!(name, "" | "(none)" | "localhost" | "linux" | "debian" | "kubeboot") || name.starts_with("localhost.")
@@ -100,7 +111,7 @@ mod tests {
     use proptest::prelude::*;
 
     use crate::facts::name::*;
-    use crate::facts::{Fact, MachineId, PinnedIdentity, sample};
+    use crate::facts::{MachineId, PinnedIdentity, sample};
 
     #[test]
     fn names_follow_rfc1123_in_lowercase() {
@@ -124,6 +135,17 @@ mod tests {
                 && label.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
                 && !label.starts_with('-') && !label.ends_with('-');
             prop_assert_eq!(find_rfc1123_problem(&name).is_none(), name.len() <= 63 && name.split('.').all(label));
+        }
+    }
+
+    #[test]
+    fn dhcp_names_only_a_machine_without_a_name() {
+        let long = format!("vm.{}.internal", "a".repeat(60));
+        for (own, offered, expected) in [("localhost", "a.lan", "a.lan"), ("own", "a", "own"), ("debian", &long, "vm")]
+        {
+            let mut facts = Facts { host_name: Fact::Known(own.into()), ..sample::facts() };
+            facts.adopt_dhcp_host_name(offered);
+            assert_eq!(choose_node_name(&facts, &sample::settings()), expected);
         }
     }
 

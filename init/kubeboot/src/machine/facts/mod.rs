@@ -93,6 +93,11 @@ pub fn await_address(
     let result = await_address_with(facts, settings, limit, pause, read_network);
     // The DHCP answer with the address also contains the name servers.
     facts.name_servers = list_name_servers(root);
+    // systemd-networkd may not set the kernel's host name: that needs polkit, which the image lacks.
+    if let Some(name) = result.as_ref().ok().and_then(|address| network::read_dhcp_host_name(root, &address.interface))
+    {
+        facts.adopt_dhcp_host_name(&name);
+    }
     result
 }
 

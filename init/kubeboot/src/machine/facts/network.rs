@@ -52,6 +52,12 @@ fn read_interface_field(root: &SystemRoot, interface: &str, field: &str) -> Stri
     read_text_or_empty(root, &format!("/sys/class/net/{interface}/{field}")).trim().to_owned()
 }
 
+/// Reads the host name in an interface's DHCP lease, as systemd-networkd saves it.
+pub(super) fn read_dhcp_host_name(root: &SystemRoot, interface: &str) -> Option<String> {
+    let path = format!("/run/systemd/netif/leases/{}", read_interface_field(root, interface, "ifindex"));
+    read_text_or_empty(root, &path).lines().find_map(|line| line.strip_prefix("HOSTNAME=")).map(str::to_owned)
+}
+
 /// Hardware type of Ethernet (linux/if_arp.h).
 const ARPHRD_ETHER: &str = "1";
 
