@@ -67,6 +67,7 @@ fn documented_boot_errors_exist_in_the_sources() {
         "kubeboot/src/boot/remote_files.rs",
         "kubeboot/src/boot/reporter.rs",
         "kubeboot/src/boot/initrd/mod.rs",
+        "kubeboot/src/boot/initrd/emergency.rs",
         "kubeboot/src/boot/reset.rs",
         "kubeboot/src/boot/restore.rs",
         "kubeboot/src/cli/init.rs",

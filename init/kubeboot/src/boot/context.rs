@@ -26,6 +26,7 @@ use protocol::enrolment::message::ConnectionPurpose;
 use crate::boot::download_remote_files;
 use crate::boot::reporter::{BootReporter, CommandError};
 use crate::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
+use crate::machine::pci::describe_cards_without_driver;
 use crate::node::{admin_cache, joined_node_files, node_files, read_active_release, read_membership};
 use crate::sources;
 use crate::sys::error::HostError;
@@ -250,6 +251,10 @@ impl BootContext {
         }
         let mut errors: Vec<String> =
             errors.map(|finding| format!("{}. Fix: {}.", finding.problem, finding.fix)).collect();
+        match (describe_cards_without_driver(root), address.is_ok()) {
+            (cards, true) => cards.iter().for_each(|card| reporter.note(card)),
+            (cards, false) => errors = [cards, errors].concat(),
+        }
         let address = match address {
             Ok(address) if report.passed => address,
             Ok(_) => return Err(build_preflight_error(errors)),
@@ -418,6 +423,7 @@ fn wait_for_node_address(
         // This is news, whatever error the previous attempt ended with.
         reporter.release_held();
         reporter.note(&reminder);
+        describe_cards_without_driver(root).iter().for_each(|card| reporter.note(card));
     }
 }
 

@@ -12,6 +12,7 @@ mod reporter;
 mod reset;
 mod restore;
 pub mod slot;
+mod volume_wait;
 
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ use crate::etcd::{self, snapshots};
 use crate::machine::event_log::EventWriter;
 use crate::machine::{mounts, os};
 use crate::node::node_files;
+use crate::sources::late_volumes;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, systemd};
@@ -63,6 +65,8 @@ pub fn run(_: &Args) -> Exit {
 }
 
 fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, CommandError> {
+    let is_first_attempt = !files::exists(&root.path(paths::READ_VOLUMES));
+    late_volumes::record_volumes(root);
     let config = match load_effective_config(root, reporter, AddressWait::Boot) {
         Ok(config) => config,
         Err(error) => {
@@ -78,7 +82,17 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
         start_unit(reporter, "kubeboot-console.service");
         return Ok(Exit::NoRole);
     };
-    let mut context = BootContext::gather(root, reporter, &config, role, AddressWait::Boot)?;
+    if is_first_attempt {
+        volume_wait::await_expected_volume(root, reporter, &config);
+    }
+    // The wait for an address may be long, so a volume is looked for before it and after it.
+    let is_outdated = || !config.is_node && late_volumes::has_unread_volume(root);
+    let context = (!is_outdated()).then(|| BootContext::gather(root, reporter, &config, role, AddressWait::Boot));
+    let Some(mut context) = context.filter(|_| !is_outdated()).transpose()? else {
+        reporter.note(late_volumes::NEW_VOLUME_NOTE);
+        // This happens once for each volume.
+        return set_up_node(root, reporter);
+    };
     // Preflight found no error, so the boot may write to /var from here on.
     mount_kubernetes_directories(root)?;
     if let Some(source) = settings.restore.as_ref().filter(|_| !config.is_node) {

@@ -1,22 +1,31 @@
-//! `kubeboot prompt`: explains on the console of a machine without a role what to do, and offers to do it.
+//! `kubeboot prompt`: explains on each console of a machine without a role what to do, and offers to do it. Until the
+//! machine is a node, it also repeats the boot when a user-data volume appears.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use model::exit::Exit;
 use model::sources::manual::TypedArguments;
 use model::token::Seed;
 use model::{console_text, paths};
+use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::boot::CommandError;
-use crate::cli::init::{BootProgress, PrintNote};
+use crate::cli::init::{BOOT_UNIT, BootProgress, PrintNote};
 use crate::cli::{init, join};
 use crate::machine::console::Console;
 use crate::release::releases;
-use crate::sources;
+use crate::sources::{self, late_volumes};
 use crate::sys::root::SystemRoot;
-use crate::sys::{files, random};
+use crate::sys::{files, random, systemd, wait};
 
 /// The number of lines that the prompt reads before it gives up, because a serial line can produce endless noise.
 const MAX_LINES: usize = 1000;
+/// How often the command looks for a new volume.
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The unit that runs this command.
+const OWN_UNIT: &str = "kubeboot-console.service";
 
 /// What `init` says about tokens that the console has shown. The person who asked for them may be another one.
 const GENERATED_SEED_NOTE: &str = "The cluster accepts the two tokens that `token generate` showed on this console.";
@@ -31,65 +40,114 @@ const CONFIGURED_TOKEN_NOTE: &str = "No tokens were generated, because this mach
 #[derive(Debug, clap::Args)]
 pub struct Args {}
 
+/// What the prompts of all consoles share. A command holds the lock, so only one runs at a time.
+#[derive(Default)]
+struct PromptState {
+    has_configured_token: bool,
+    generated_seed: Option<Seed>,
+    /// Whether a typed command has given the machine its role.
+    is_finished: bool,
+}
+
+impl PromptState {
+    /// Reads the settings, and returns whether a person has to choose the role. If the machine has one, or its settings
+    /// are invalid, `kubeboot boot` reports that.
+    fn needs_role(&mut self, root: &SystemRoot) -> bool {
+        let Ok(validated) = sources::load_settings(root) else { return false };
+        self.has_configured_token = validated.token.is_some();
+        validated.settings.role.is_none()
+    }
+}
+
+fn lock_state(state: &Mutex<PromptState>) -> MutexGuard<'_, PromptState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs until the machine is a node. It has nothing else to do before, so there is no deadline.
 pub fn run(_: &Args) -> Exit {
-    let root = SystemRoot::host();
-    if files::exists(&root.path(paths::PINNED_SETTINGS)) {
-        return Exit::Success;
+    let (root, shared) = (SystemRoot::host(), Arc::default());
+    let is_node = || files::exists(&root.path(paths::PINNED_SETTINGS));
+    let is_asking = !is_node() && lock_state(&shared).needs_role(&root);
+    if is_asking {
+        start_prompts(&root, &shared);
     }
-    let has_configured_token = match sources::load_settings(&root) {
-        Ok(validated) if validated.settings.role.is_none() => validated.token.is_some(),
-        // The machine has a role, or its settings are invalid. `kubeboot boot` has already reported that.
-        Ok(_) => return Exit::Success,
-        Err(_) => return Exit::BadInput,
-    };
-    let mut console = Console::open(&root);
-    let has_shell = releases::has_shell(&root);
-    console.print(|colors| console_text::render_no_role(has_shell, colors));
-    if has_shell {
-        // The debug image has a shell on this console, which offers the same commands.
-        return Exit::Success;
-    }
-    let mut generated_seed = None;
-    for _ in 0..MAX_LINES {
-        let Ok(Some(line)) = console.ask("kubeboot> ") else { return Exit::NoRole };
-        match parse_command(&line) {
-            PromptCommand::Empty => {}
-            PromptCommand::Unknown => console.print(|colors| console_text::render_prompt_help(false, colors)),
-            PromptCommand::GenerateTokens if has_configured_token => {
-                console.print(|colors| console_text::format_note(CONFIGURED_TOKEN_NOTE, colors));
-            }
-            PromptCommand::GenerateTokens => {
-                let seed = generated_seed.get_or_insert_with(|| Seed::new(random::generate_bytes()));
-                console.print_secret(|colors| console_text::render_requested_tokens(seed, colors));
-            }
-            // The errors are already on the console, and the user can correct the command and try again.
-            PromptCommand::Init(TypedArguments { token, settings, .. }) => {
-                let continues_earlier_init = !has_configured_token && has_cluster_with_tokens(&root);
-                let (token, note) = choose_seed(token, &settings, generated_seed.as_ref(), continues_earlier_init);
-                if let Some(note) = note {
-                    console.print(|colors| console_text::format_note(note, colors));
-                }
-                if run_on_console(&mut console, |note| init::bootstrap_cluster(&root, note, token, &settings)) {
-                    return Exit::Success;
-                }
-            }
-            PromptCommand::Join(TypedArguments { address, token, settings }) => {
-                let token = match token {
-                    Some(token) => token,
-                    None => match console.ask_secret("Token (kb1w-…), which is not shown: ") {
-                        Ok(Some(line)) => Zeroizing::new(line.trim().to_owned()),
-                        _ => return Exit::NoRole,
-                    },
-                };
-                if run_on_console(&mut console, |note| {
-                    join::join_cluster(&root, note, address.as_deref(), token, &settings)
-                }) {
-                    return Exit::Success;
-                }
+    while !is_node() {
+        wait::sleep(VOLUME_POLL_INTERVAL);
+        let mut state = lock_state(&shared);
+        if state.is_finished {
+            break;
+        }
+        // A boot that runs, or that systemd is about to repeat, finds the volume itself.
+        if late_volumes::has_unread_volume(&root) && !systemd::is_unit_starting(BOOT_UNIT) {
+            let note = |colors| format!("\n{}", console_text::format_note(late_volumes::NEW_VOLUME_NOTE, colors));
+            Console::open(&root).print(note);
+            // Prompts that are still needed stay, with the seed of the tokens that they have shown.
+            let units: &[&str] =
+                if is_asking && state.needs_role(&root) { &[BOOT_UNIT] } else { &[BOOT_UNIT, OWN_UNIT] };
+            late_volumes::record_volumes(&root);
+            if let Err(error) = systemd::restart_units(units, None) {
+                warn!("the volume was not read: {error}. Fix: restart the machine");
             }
         }
     }
-    Exit::NoRole
+    Exit::Success
+}
+
+fn start_prompts(root: &SystemRoot, state: &Arc<Mutex<PromptState>>) {
+    let has_shell = releases::has_shell(root);
+    Console::open(root).print(|colors| console_text::render_no_role(has_shell, colors));
+    // The debug image has a shell on its consoles, which offers the same commands.
+    for mut console in Console::open_each(root).into_iter().filter(|_| !has_shell) {
+        let (root, state) = (root.clone(), Arc::clone(state));
+        if let Err(error) = std::thread::Builder::new().spawn(move || read_commands(&root, &mut console, &state)) {
+            warn!("a console has no prompt: {error}. Fix: give the machine more memory");
+        }
+    }
+}
+
+fn read_commands(root: &SystemRoot, console: &mut Console, state: &Mutex<PromptState>) {
+    for _ in 0..MAX_LINES {
+        // Ctrl-D does not end the prompt: nobody could start it again.
+        let Ok(line) = console.ask("kubeboot> ") else { return };
+        let mut command = parse_command(&line.unwrap_or_default());
+        if let PromptCommand::Join(TypedArguments { token: token @ None, .. }) = &mut command {
+            let Ok(Some(line)) = console.ask_secret("Token (kb1w-…), which is not shown: ") else { continue };
+            *token = Some(line);
+        }
+        let mut state = lock_state(state);
+        if state.is_finished || run_command(root, console, &mut state, command) {
+            state.is_finished = true;
+            return;
+        }
+    }
+}
+
+/// Returns whether the command gave the machine its role. After an error, the user can correct it and try again.
+fn run_command(root: &SystemRoot, console: &mut Console, state: &mut PromptState, command: PromptCommand) -> bool {
+    match command {
+        PromptCommand::Empty => {}
+        PromptCommand::Unknown => console.print(|colors| console_text::render_prompt_help(false, colors)),
+        PromptCommand::GenerateTokens if state.has_configured_token => {
+            console.print(|colors| console_text::format_note(CONFIGURED_TOKEN_NOTE, colors));
+        }
+        PromptCommand::GenerateTokens => {
+            let seed = state.generated_seed.get_or_insert_with(|| Seed::new(random::generate_bytes()));
+            console.print_secret(|colors| console_text::render_requested_tokens(seed, colors));
+        }
+        PromptCommand::Init(TypedArguments { token, settings, .. }) => {
+            let continues_earlier_init = !state.has_configured_token && has_cluster_with_tokens(root);
+            let (token, note) = choose_seed(token, &settings, state.generated_seed.as_ref(), continues_earlier_init);
+            if let Some(note) = note {
+                console.print(|colors| console_text::format_note(note, colors));
+            }
+            return run_on_console(console, |note| init::bootstrap_cluster(root, note, token, &settings));
+        }
+        PromptCommand::Join(TypedArguments { address, token, settings }) => {
+            let (address, token) = (address.as_deref(), token.unwrap_or_default());
+            return run_on_console(console, |note| join::join_cluster(root, note, address, token, &settings));
+        }
+    }
+    false
 }
 
 /// Returns whether an earlier `init` has written the cluster's identity and its first tokens.

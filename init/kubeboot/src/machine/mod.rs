@@ -9,3 +9,9 @@ pub mod machine_id;
 pub mod mounts;
 pub mod oci;
 pub mod os;
+pub mod pci;
+
+/// Whether udev has events left, and so may still load a driver or find a label. `udevadm settle` tests the same file.
+pub fn is_udev_busy(root: &crate::sys::root::SystemRoot) -> bool {
+    root.path("/run/udev/queue").exists()
+}

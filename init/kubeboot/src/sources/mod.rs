@@ -4,6 +4,8 @@
 
 mod check;
 mod download;
+pub mod esp_credentials;
+pub mod late_volumes;
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -241,15 +243,10 @@ fn explain_symlink_error(folder: &OwnedFd, name: &str, error: Errno) -> io::Erro
 /// Reads the credentials named `kubeboot.…`. Those of the service override those of the system.
 fn gather_credentials(gathered: &mut RawSources, root: &SystemRoot) {
     let service_directory = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
-    for directory in service_directory.into_iter().chain([root.path(SYSTEM_CREDENTIALS_DIR)]) {
-        let Ok(entries) = std::fs::read_dir(&directory) else { continue };
-        let mut names: Vec<String> = entries
-            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-            .filter(|name| name.starts_with("kubeboot."))
-            .take(64)
-            .collect();
-        names.sort();
-        for name in names {
+    gathered.problems.extend(esp_credentials::list_problems(root));
+    let system_directories = [SYSTEM_CREDENTIALS_DIR, esp_credentials::PLAIN_DIR].map(|path| root.path(path));
+    for directory in service_directory.into_iter().chain(system_directories) {
+        for name in esp_credentials::list_names(&directory) {
             if gathered.credentials.iter().any(|(known, _)| *known == name) {
                 continue;
             }
@@ -284,12 +281,7 @@ fn gather_volumes<M: AsRef<Path>>(
     root: &SystemRoot,
     mount: impl Fn(&SystemRoot, &Path) -> io::Result<M>,
 ) {
-    // After the setup, volumes change nothing and only cause a warning, so udev's current state is good enough.
-    if !files::exists(&root.path(paths::PINNED_SETTINGS)) {
-        let all_probed = || find_unprobed_device(root).map_or(Ok(()), Err);
-        // A device that udev does not finish probing is skipped, like one without a label.
-        let _ = wait::wait_until("udev to know every block device", UDEV_TIMEOUT, Duration::from_millis(5), all_probed);
-    }
+    await_probed_devices(root);
     let mut read_devices = Vec::new();
     let devices = VOLUME_LABELS.into_iter().flat_map(|(label, layout)| {
         find_devices_by_label(root, label).into_iter().map(move |device| (label, layout, device))
@@ -311,6 +303,15 @@ fn gather_volumes<M: AsRef<Path>>(
                 gathered.problems.push(SettingError::unexpected(origin, actual, "an ISO 9660 or vfat file system"));
             }
         }
+    }
+}
+
+fn await_probed_devices(root: &SystemRoot) {
+    // After the setup, volumes change nothing and only cause a warning, so udev's current state is good enough.
+    if !files::exists(&root.path(paths::PINNED_SETTINGS)) {
+        let all_probed = || find_unprobed_device(root).map_or(Ok(()), Err);
+        // A device that udev does not finish probing is skipped, like one without a label.
+        let _ = wait::wait_until("udev to know every block device", UDEV_TIMEOUT, Duration::from_millis(5), all_probed);
     }
 }
 

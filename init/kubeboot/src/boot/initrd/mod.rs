@@ -5,6 +5,8 @@
 //! that an attacker adds there does not survive a reboot. This stage and `kubeboot boot` write persistent files again
 //! at each boot.
 
+mod dhcp_identity;
+mod emergency;
 mod var;
 
 use std::io;
@@ -32,12 +34,19 @@ pub struct Args {
     /// The real root
     #[arg(long, default_value = "/sysroot")]
     sysroot: std::path::PathBuf,
+    /// Only explain why systemd has given up
+    #[arg(long)]
+    emergency: bool,
 }
 
 pub fn run(args: &Args) -> Exit {
     let initrd = SystemRoot::host();
     let mut console = Console::open(&initrd);
-    let Err(report) = prepare_root(&initrd, &SystemRoot::at(&args.sysroot), &mut console) else { return Exit::Success };
+    let result = match args.emergency {
+        true => Err(emergency::explain_failure(&initrd)),
+        false => prepare_root(&initrd, &SystemRoot::at(&args.sysroot), &mut console),
+    };
+    let Err(report) = result else { return Exit::Success };
     report_error(&initrd, &report);
     console.print(|colors| report.render(colors));
     // Without /var and /etc the boot can't continue, and nobody can log in here. So the command waits, and the fix
@@ -63,6 +72,9 @@ fn report_error(initrd: &SystemRoot, report: &ErrorReport) {
 }
 
 fn prepare_root(initrd: &SystemRoot, real: &SystemRoot, console: &mut Console) -> Result<(), ErrorReport> {
+    if let Err(error) = crate::sources::esp_credentials::import_credentials(initrd) {
+        warn!("the credentials of the ESP can't be imported: {error}. Fix: give the machine more memory");
+    }
     var::mount_var(initrd, real, |note| console.print(|colors| console_text::format_note(note, colors)))
         .map_err(|error| error.to_report())?;
     if crate::boot::reset::finish_pending_reset(initrd, real)? {
@@ -108,6 +120,10 @@ fn write_machine_id(real: &SystemRoot) -> Result<(), ErrorReport> {
     // The file system is empty at the first boot. systemd-tmpfiles runs later, with the same modes.
     files::create_directory(&real.path("/var/lib"), 0o755).map_err(failed)?;
     files::create_directory(&state, 0o700).map_err(failed)?;
+    dhcp_identity::configure_client_identifier(real).map_err(|error| {
+        let reason = format!("the identifier for DHCP can't be saved ({}): {error}", paths::DHCP_BY_MAC);
+        build_error_report(reason, "check the disk that holds /var, and start the machine again.")
+    })?;
     let id = match machine_id::parse_machine_id(&files::read_optional(&path).map_err(failed)?.unwrap_or_default()) {
         Some(id) => id,
         None => {
