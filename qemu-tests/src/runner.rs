@@ -287,7 +287,7 @@ fn save_boot_logs(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)?.flatten() {
         let name = entry.file_name();
-        let is_log = [".log", ".jsonl"].iter().any(|end| name.to_string_lossy().ends_with(end));
+        let is_log = [".log", ".jsonl", ".ppm"].iter().any(|end| name.to_string_lossy().ends_with(end));
         if is_log && entry.path().is_file() {
             fs::copy(entry.path(), to.join(&name))?;
         }

@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Error, Result, ensure};
+use image_builder::cache::Cache;
 use image_builder::command::run_command;
 use image_builder::find_repository_root;
+use image_builder::hardware::Hardware;
 use image_builder::oci::build_image_archive;
+use image_builder::tools_tree::ToolsTree;
 use model::paths;
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
@@ -15,9 +18,11 @@ use model::timeline::EventKind;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{attacks, workload};
-use crate::disk::MountedVar;
+use super::hypervisors::{EMULATED, PROXMOX, build_hardware_spec, check_pinned_node};
+use super::{attacks, consoles, guest_agent, workload};
+use crate::disk::{MountedVar, run_on_esp};
 use crate::kubectl::Kubectl;
+use crate::machine::network::TestNetwork;
 use crate::machine::{MachineSpec, Volume, report_channel};
 use crate::oci;
 use crate::oci::registry::Registry;
@@ -31,7 +36,7 @@ use crate::volumes::{self, VolumeFormat};
 /// The scenarios of this file.
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
-        name: "A founder started by UEFI gets its address from DHCP, pulls from a mirror and serves workloads",
+        name: "A founder started by UEFI on the devices of Proxmox pulls from a mirror and serves workloads",
         requirements: Requirements { firmware: true, memory_mib: 4096, ..ONE_MACHINE },
         schedule: Schedule::Core,
         run: check_uefi_boot,
@@ -40,7 +45,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "A founder from the image for bare metal serves workloads",
         requirements: Requirements { firmware: true, memory_mib: 4096, release: TestRelease::BareMetal, ..ONE_MACHINE },
         schedule: Schedule::Extra(14),
-        run: check_bare_metal_image,
+        run: check_command_line_role,
     },
     Scenario {
         name: "The first command in the README starts a Ready node",
@@ -59,6 +64,12 @@ pub const SCENARIOS: &[Scenario] = &[
         requirements: ONE_MACHINE,
         schedule: Schedule::Extra(2),
         run: check_credential_role,
+    },
+    Scenario {
+        name: "A founder gets a plain and an encrypted credential from the ESP",
+        requirements: EMULATED,
+        schedule: Schedule::Extra(3),
+        run: check_esp_credentials,
     },
     Scenario {
         name: "A founder gets its settings from NoCloud on a vfat volume",
@@ -159,14 +170,17 @@ fn check_network_backends(env: &mut TestEnvironment) -> Result<()> {
 
 /// Runs the image as users do. Only the hypervisor and the registry belong to the tests.
 fn check_uefi_boot(env: &mut TestEnvironment) -> Result<()> {
-    let (listener, mirror) = env.backend.listen_for_machines(&env.network)?;
+    let listener = env.network.listen()?;
+    let mirror = listener.local_addr()?;
     let registry =
         Registry::serve_archive(listener, &oci::build_busybox_registry_archive()?, &env.folder.join("registry"))?;
     let files = [("user-data", CLOUD_CONFIG), ("meta-data", META_DATA), ("network-config", DHCP_NETWORK_CONFIG)];
-    let volume = volumes::create_user_data_volume(&env.folder, VolumeFormat::Vfat, "cidata", &files)?;
+    let volume = volumes::create_user_data_volume(&env.folder, VolumeFormat::Iso9660, "cidata", &files)?;
     let mut founder = bootstrap_with_and_check_workloads(env, |spec| {
         spec.kernel_parameters.push(format!("kubeboot.registry.mirrors={MIRRORED_REGISTRY}=http://{mirror}"));
-        spec.volumes.push(Volume::read_only(volume));
+        spec.kernel_parameters.retain(|parameter| parameter != "kubeboot.role=init");
+        spec.volumes.insert(0, Volume::read_only(volume));
+        spec.hardware = Some(PROXMOX);
     })?;
     let kubectl = &founder.kubectl;
     check_dhcp_address(kubectl)?;
@@ -190,7 +204,7 @@ fn check_uefi_boot(env: &mut TestEnvironment) -> Result<()> {
         "the pod runs, but the mirror got only these requests: {requested:?}"
     );
     attacks::check_pod_attempt_is_logged(kubectl, "client")?;
-    stop_machine(&mut *founder.machine)
+    guest_agent::check_and_shut_down(&env.network, &mut *founder.machine)
 }
 
 /// Checks that the node's address comes from DHCP, and that the network card has the MTU of the network-config.
@@ -217,12 +231,6 @@ fn check_image_boot_command(env: &mut TestEnvironment) -> Result<()> {
     Ok(())
 }
 
-fn check_bare_metal_image(env: &mut TestEnvironment) -> Result<()> {
-    // This image prints to the screen, and the tests read the serial port. The last console is the one that counts.
-    let use_serial_console = |spec: &mut MachineSpec| spec.kernel_parameters.push("console=ttyS0".into());
-    stop_machine(&mut *bootstrap_with_and_check_workloads(env, use_serial_console)?.machine)
-}
-
 fn check_command_line_role(env: &mut TestEnvironment) -> Result<()> {
     stop_machine(&mut *bootstrap_and_check_workloads(env)?.machine)
 }
@@ -244,11 +252,13 @@ fn bootstrap_with_and_check_workloads(
     let mut spec = env.build_init_spec(&disk);
     spec.volumes.push(env.create_image_volume()?);
     extend(&mut spec);
+    let has_screen = spec.hardware.is_some_and(|hardware| hardware.has_screen);
     let machine = env.start_machine(spec)?;
-    let founder = env.await_ready(machine)?;
+    let mut founder = env.await_ready(machine)?;
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
     workload::check_workload(&founder)?;
-    let console = founder.machine.console().text();
+    let console =
+        if has_screen { consoles::read_ready_screen(&mut founder)? } else { founder.machine.console().text() };
     check_contains(&console, &["[done]", "To add a machine:", "kubeboot.role=worker"])?;
     // This founder has generated its seed. The founder that a worker joins was given one.
     ensure!(
@@ -291,6 +301,19 @@ fn check_credential_role(env: &mut TestEnvironment) -> Result<()> {
     let machine = env.start_machine(spec)?;
     let founder = env.await_ready(machine)?;
     founder.kubectl.run(&["get", "node", "from-credential"]).map(drop)
+}
+
+fn check_esp_credentials(env: &mut TestEnvironment) -> Result<()> {
+    let spec = build_hardware_spec(env, Hardware::VIRTIO)?;
+    let [role, plain, encrypted] = ["kubeboot.role.cred", "config", "kubeboot.config.cred"]
+        .map(|name| env.folder.join(name).display().to_string());
+    fs::write(&role, "init\n")?;
+    fs::write(&plain, "name = \"from-the-esp\"\n")?;
+    let mut encrypt = ToolsTree::ensure(&Cache::open()?)?.command("systemd-creds");
+    run_command(encrypt.args(["encrypt", "--with-key=null", &plain, &encrypted]), "encrypt a credential")?;
+    run_on_esp(&spec.disk, "mmd", &["::/loader/credentials"])?;
+    run_on_esp(&spec.disk, "mcopy", &[&role, &encrypted, "::/loader/credentials"])?;
+    check_pinned_node(&mut *env.start_machine(spec.clone())?, &spec, "from-the-esp", &TestNetwork::machine_address(0))
 }
 
 fn check_nocloud_vfat(env: &mut TestEnvironment) -> Result<()> {

@@ -6,11 +6,15 @@ mod admin;
 mod attacks;
 mod bad_input;
 mod bootstrap;
+mod consoles;
 mod control_planes;
 mod damage;
 mod discovery;
+mod guest_agent;
+mod hypervisors;
 pub(crate) mod join;
 mod join_rejections;
+mod late_volumes;
 mod power_cut;
 mod preflight;
 mod prompt;
@@ -109,6 +113,27 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/kubeboot/src/admin",
             "init/kubeboot/src/server",
             "init/protocol/src/admin",
+        ],
+    ),
+    group(
+        hypervisors::SCENARIOS,
+        &["qemu-tests/src/scenarios/hypervisors", "image/mkosi", "image/builder/src/hardware"],
+    ),
+    group(
+        late_volumes::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/late_volumes",
+            "init/kubeboot/src/sources/late_volumes",
+            "init/kubeboot/src/boot/volume_wait",
+        ],
+    ),
+    group(
+        consoles::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/consoles",
+            "init/kubeboot/src/machine/console",
+            "init/kubeboot/src/boot/initrd/emergency",
+            "image/builder/src/bios_notice",
         ],
     ),
     group(attacks::SCENARIOS, &["qemu-tests/src/scenarios/attacks", "init/model/src/kubernetes"]),
