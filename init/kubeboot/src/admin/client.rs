@@ -18,6 +18,7 @@ use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep
 use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::message::{ConnectionPurpose, Rejection};
+use protocol::enrolment::ssh;
 
 use crate::admin::known_clusters;
 use crate::admin::output::AnswerSink;
@@ -232,7 +233,13 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
         machine_name: "",
         release,
     });
+    let is_rsa = ssh::is_rsa_key(identity.public_key());
     let (exit, retry) = match handshake_error {
+        // The proof of a long RSA key exceeds an older node's limit. That node may accept the next key.
+        HandshakeError::AdminRejected { rejection: Rejection::InvalidRequest, .. } if is_rsa => {
+            (Exit::Rejected, Retry::NextKey)
+        }
+        HandshakeError::ConnectionClosed { server_verified: true } if is_rsa => (Exit::Failure, Retry::NextKey),
         HandshakeError::AdminRejected { rejection: Rejection::NotAccepted, .. } => (Exit::Rejected, Retry::NextKey),
         // A worker that can't prove its identity at the moment, or any server that claims so before it has proven
         // anything.
@@ -249,6 +256,9 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
     let mut error = RequestError::from_report(exit, report);
     if matches!(retry, Retry::NextKey) {
         error.why.push(format!("the last key that was tried is {}", identity.fingerprint()));
+    }
+    if is_rsa && matches!(retry, Retry::NextKey) {
+        error.why.push("it is an RSA key, which a node with an older kubeboot does not accept".to_owned());
     }
     ConnectionError { error, retry }
 }

@@ -247,9 +247,9 @@ fn send_backup(
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let recipients: Vec<_> =
-        admins.iter().filter(|key| key.kind == backup::RECIPIENT_KEY_TYPE).map(AdminKeyLine::text).collect();
+        admins.iter().filter(|key| backup::RECIPIENT_KEY_TYPES.contains(&key.kind)).map(AdminKeyLine::text).collect();
     if recipients.is_empty() {
-        return Err(refuse("no admin has a key of the type ssh-ed25519", "add one: kubeboot admin add"));
+        return Err(refuse("no admin has a key of the type ssh-ed25519 or ssh-rsa", "add one: kubeboot admin add"));
     }
     let mut file = run_with_keepalives(sink, || backup::create_encrypted_backup(root, this_node, &recipients))?;
     let mut buffer = vec![0; 256 << 10];

@@ -129,7 +129,7 @@ impl RecordedAdmins {
         let is_cached = admin_cache::is_admin(&self.root, settings, key)?;
         Ok(match self.mesh_admins() {
             Some(known) if known.keys.has_removed(key) => false,
-            Some(known) => is_cached || known.keys.listed.contains(key) && !admin_cache::is_removed(&self.root, key)?,
+            Some(known) => is_cached || known.keys.is_admin(key) && !admin_cache::is_removed(&self.root, key)?,
             None => is_cached,
         })
     }

@@ -159,10 +159,9 @@ impl SshKeySources {
 
 /// Parses the public key in a file that has no private key in OpenSSH's format.
 fn parse_public_key(text: &str) -> Result<Vec<u8>, HostError> {
-    const UNSUPPORTED_FORMATS: [(&str, &str); 4] = [
+    const UNSUPPORTED_FORMATS: [(&str, &str); 3] = [
         ("BEGIN OPENSSH PRIVATE KEY", "a damaged one, or several"),
         ("PuTTY-User-Key-File", "a key in PuTTY's format; export it as an OpenSSH key with PuTTYgen"),
-        ("-----BEGIN RSA PRIVATE KEY-----", "an RSA key, which no node accepts; create another: ssh-keygen -t ed25519"),
         ("PRIVATE KEY-----", "a private key in PEM; name its public half, or convert it: ssh-keygen -p -f FILE"),
     ];
     let first = text.trim_start().lines().next().unwrap_or_default();

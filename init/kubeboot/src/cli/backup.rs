@@ -15,14 +15,14 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};
-use crate::etcd::backup::RECIPIENT_KEY_TYPE;
+use crate::etcd::backup::RECIPIENT_KEY_TYPES;
 use crate::etcd::offline_backup::{lies_in_folder, write_offline_backup};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     kubeboot --node 10.0.0.10 backup -o cluster.tar.age\n\n\
     The backup has a snapshot of etcd and the cluster's keys, but not the data of pods' volumes. Every admin with the\n\
-    file of an ssh-ed25519 key can decrypt it. To bring the cluster back:\n  \
+    file of an ssh-ed25519 or ssh-rsa key can decrypt it. To bring the cluster back:\n  \
     age --decrypt --identity ~/.ssh/id_ed25519 --output cluster.tar cluster.tar.age\n  \
     genisoimage -V backup -r -o backup.iso cluster.tar\n\
     and boot a new machine with that volume and: kubeboot.role=init kubeboot.restore=volume:backup/cluster.tar")]
@@ -96,7 +96,8 @@ fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     let exit = connection.stream(&request, &mut file)?;
     let admins: Vec<AdminListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::AdminList {})?;
     file.commit().map_err(write_error)?;
-    let (recipients, others): (Vec<_>, Vec<_>) = admins.iter().partition(|admin| admin.kind == RECIPIENT_KEY_TYPE);
+    let (recipients, others): (Vec<_>, Vec<_>) =
+        admins.iter().partition(|admin| RECIPIENT_KEY_TYPES.contains(&admin.kind.as_str()));
     let mut text = format!("{} is encrypted\n", args.out.display());
     text.extend(recipients.iter().map(|admin| format!("  for {} {}\n", admin.fingerprint, admin.comment)));
     text.extend(

@@ -20,8 +20,8 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
 
-/// The only type of admin key that age can encrypt for.
-pub const RECIPIENT_KEY_TYPE: &str = "ssh-ed25519";
+/// The types of admin keys that age can encrypt for.
+pub const RECIPIENT_KEY_TYPES: [&str; 2] = ["ssh-ed25519", "ssh-rsa"];
 pub(super) const MAX_SMALL_FILE_LENGTH: u64 = 64 << 10;
 const MAX_ENTRIES: usize = 256;
 /// etcd does not recommend a larger database.

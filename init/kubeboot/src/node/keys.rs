@@ -405,13 +405,15 @@ mod tests {
     #[test]
     fn admin_certificate_is_issued_without_the_private_key() {
         let line = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIFtyLNW11EJMUPiwRcHaaW9KjV8Vl09jxBNwH+DyAUnb";
-        let key = AdminKey::parse(line).unwrap();
-        let (_, signer) = create_authority(CertificateAuthority::Cluster, NOW, NOW).unwrap();
-        let pem = signer.issue_for_key(&key.certificate_spec(), &key.spki, NOW).unwrap();
-        let inspected = verification::parse_certificate(pem.as_bytes()).unwrap();
-        let ca = verification::parse_certificate(signer.certificate.as_bytes()).unwrap();
-        assert_eq!(inspected.public_key, key.public_key);
-        assert_eq!(verification::verify_leaf(&inspected, &ca, &key.certificate_spec(), NOW), Ok(()));
+        for line in [line, &model::ssh::sample_rsa_line(2048), &model::ssh::sample_rsa_line(8192)] {
+            let key = AdminKey::parse(line).unwrap();
+            let (_, signer) = create_authority(CertificateAuthority::Cluster, NOW, NOW).unwrap();
+            let pem = signer.issue_for_key(&key.certificate_spec(), &key.spki, NOW).unwrap();
+            let inspected = verification::parse_certificate(pem.as_bytes()).unwrap();
+            let ca = verification::parse_certificate(signer.certificate.as_bytes()).unwrap();
+            assert_eq!(inspected.public_key, key.public_key);
+            assert_eq!(verification::verify_leaf(&inspected, &ca, &key.certificate_spec(), NOW), Ok(()));
+        }
     }
 
     #[test]

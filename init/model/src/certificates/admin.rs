@@ -5,13 +5,15 @@
 
 use std::fmt;
 
+use aws_lc_rs::encoding::AsDer as _;
+use aws_lc_rs::rsa;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use sha2::{Digest, Sha256};
 
 use crate::certificates::DAY;
 use crate::certificates::profile::{CertificateAuthority, CertificateSpec, ExtendedKeyUsage};
-use crate::ssh::SshPublicKey;
+use crate::ssh::{SshKeyError, SshPublicKey};
 
 /// How long an admin's certificate is valid, in seconds.
 pub const ADMIN_CERTIFICATE_LIFETIME: u64 = 30 * DAY;
@@ -40,8 +42,12 @@ pub enum AdminKeyError {
     #[error("damaged ssh public key of type {0}")]
     Damaged(String),
     /// TLS client certificates can't be issued for keys of this type.
-    #[error("ssh keys of type {0} can't hold a client certificate; expected ssh-ed25519 or ecdsa-sha2-nistp256/384")]
+    #[error(
+        "ssh keys of type {0} can't hold a client certificate; expected ssh-ed25519, ssh-rsa or ecdsa-sha2-nistp256/384"
+    )]
     UnsupportedType(String),
+    #[error("an RSA key of {0} bits can't hold a client certificate; expected 2048 to 8192 bits")]
+    UnsupportedSize(usize),
 }
 
 /// The DER bytes in front of the key bits: SEQUENCE { SEQUENCE { algorithm }, BIT STRING } (RFC 8410, RFC 5480).
@@ -66,24 +72,30 @@ impl AdminKey {
         let (Some(key_type), Some(encoded)) = (fields.next(), fields.next()) else {
             return Err(AdminKeyError::Malformed);
         };
-        let prefix = match key_type {
-            "ssh-ed25519" => ED25519_PREFIX,
-            "ecdsa-sha2-nistp256" => P256_PREFIX,
-            "ecdsa-sha2-nistp384" => P384_PREFIX,
+        match key_type {
+            "ssh-ed25519" | "ssh-rsa" | "ecdsa-sha2-nistp256" | "ecdsa-sha2-nistp384" => {}
             other if other.chars().all(|c| c.is_ascii_alphanumeric() || "-@.".contains(c)) => {
                 return Err(AdminKeyError::UnsupportedType(other.to_owned()));
             }
             _ => return Err(AdminKeyError::Malformed),
-        };
+        }
         let damaged = || AdminKeyError::Damaged(key_type.to_owned());
         let wire = STANDARD.decode(encoded).map_err(|_| damaged())?;
-        let key: &[u8] = match SshPublicKey::parse(&wire).ok().filter(|key| key.type_name() == key_type) {
-            Some(SshPublicKey::Ed25519(key)) => key,
-            Some(SshPublicKey::EcdsaP256(key)) => key,
-            Some(SshPublicKey::EcdsaP384(key)) => key,
+        let add_prefix = |prefix: &[u8], key: &[u8]| ([prefix, key].concat(), key.to_vec());
+        let (spki, public_key) = match SshPublicKey::parse(&wire) {
+            Ok(key) if key.type_name() != key_type => return Err(damaged()),
+            Ok(SshPublicKey::Ed25519(key)) => add_prefix(ED25519_PREFIX, key),
+            Ok(SshPublicKey::EcdsaP256(key)) => add_prefix(P256_PREFIX, key),
+            Ok(SshPublicKey::EcdsaP384(key)) => add_prefix(P384_PREFIX, key),
+            Ok(SshPublicKey::Rsa { exponent, modulus }) => {
+                let spki = rsa::PublicKeyComponents { n: modulus, e: exponent }.as_der().map_err(|_| damaged())?;
+                let key = rsa::PublicKey::from_der(spki.as_ref()).map_err(|_| damaged())?;
+                (spki.as_ref().to_vec(), key.as_ref().to_vec())
+            }
+            Err(SshKeyError::UnsupportedSize(bits)) => return Err(AdminKeyError::UnsupportedSize(bits)),
             _ => return Err(damaged()),
         };
-        Ok(AdminKey { digest: Sha256::digest(&wire).into(), spki: [prefix, key].concat(), public_key: key.to_vec() })
+        Ok(AdminKey { digest: Sha256::digest(&wire).into(), spki, public_key })
     }
 
     /// Returns the fingerprint `SHA256:…`, as `ssh-keygen -l` prints it.
@@ -149,6 +161,15 @@ mod tests {
         assert_eq!(AdminKey::parse(&format!("from=\"192.0.2.1\" {ED25519}")), Err(AdminKeyError::Malformed));
         let mislabelled = ED25519.replace("ssh-ed25519 ", "ecdsa-sha2-nistp256 ");
         assert_eq!(AdminKey::parse(&mislabelled), Err(AdminKeyError::Damaged("ecdsa-sha2-nistp256".into())));
+    }
+
+    #[test]
+    fn rsa_key_needs_2048_to_8192_bits() {
+        let parse = |bits| AdminKey::parse(&crate::ssh::sample_rsa_line(bits)).map(drop);
+        assert_eq!([2048, 2049, 8192].map(parse), [Ok(()), Ok(()), Ok(())]);
+        for bits in [1024, 2047, 8193] {
+            assert_eq!(parse(bits), Err(AdminKeyError::UnsupportedSize(bits)));
+        }
     }
 
     #[test]

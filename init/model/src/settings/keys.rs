@@ -91,7 +91,7 @@ pub const KEYS: &[SettingKey] = &[
     SettingKey {
         name: "admin",
         value_type: ValueType::Lines,
-        expected: "an ssh public key: `ssh-ed25519 AAAA… comment`, `ecdsa-sha2-nistp256 …` or `ecdsa-sha2-nistp384 …`",
+        expected: "an ssh public key: `ssh-ed25519 AAAA… comment`, `ssh-rsa …` or `ecdsa-sha2-nistp256/384 …`",
         default: "none",
         doc: "ssh public keys that may administer the cluster. Repeat the key for more. A key from a control plane's \
               settings stays valid until `kubeboot admin remove`.",

@@ -62,11 +62,11 @@ pub fn serve_ssh_agent(mut stream: impl Read + Write, numbers: &[u8]) {
     }
 }
 
-/// Returns an ssh-agent's answer to a message. The first listed key is an RSA key, which kubeboot does not support.
+/// Returns an ssh-agent's answer to a message. The first listed key is an RSA key that is too short.
 pub(super) fn answer_ssh_agent(message: &[u8], numbers: &[u8]) -> Vec<u8> {
     let keys = numbers.iter().map(|number| SshPrivateKey::parse(&private_key(*number)).unwrap());
     if message == ssh_agent::request_identities() {
-        let rsa = encode_strings(&[&encode_strings(&[b"ssh-rsa", b"e", b"n"]), b"of a type that is not supported"]);
+        let rsa = encode_strings(&[&encode_strings(&[b"ssh-rsa", b"e", b"n"]), b"too short"]);
         let supported: Vec<u8> = keys.flat_map(|key| encode_strings(&[key.public_key(), b"comment"])).collect();
         let count = u32::try_from(numbers.len() + 1).unwrap().to_be_bytes();
         return [&[12][..], &count, &rsa, &supported].concat();

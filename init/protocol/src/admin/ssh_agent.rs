@@ -9,6 +9,9 @@ pub const MAX_MESSAGE_LENGTH: usize = 256 << 10;
 /// Most keys of an ssh-agent that kubeboot considers.
 const MAX_KEYS: usize = 64;
 
+/// The flag that asks an RSA key for a signature with SHA-512, not SHA-1.
+const RSA_SHA2_512: u32 = 4;
+
 const FAILURE: u8 = 5;
 const REQUEST_IDENTITIES: u8 = 11;
 const IDENTITIES_ANSWER: u8 = 12;
@@ -31,9 +34,10 @@ pub fn request_identities() -> Vec<u8> {
     vec![REQUEST_IDENTITIES]
 }
 
-/// Encodes a request for a signature by `key` (SSH wire format), without flags.
+/// Encodes a request for a signature by `key` (SSH wire format).
 pub fn request_signature(key: &[u8], message: &[u8]) -> Vec<u8> {
-    [&[SIGN_REQUEST][..], &ssh::encode_strings(&[key, message]), &[0; 4]].concat()
+    let flags = if ssh::is_rsa_key(key) { RSA_SHA2_512 } else { 0 };
+    [&[SIGN_REQUEST][..], &ssh::encode_strings(&[key, message]), &flags.to_be_bytes()].concat()
 }
 
 /// Returns the keys (SSH wire format) from the answer to [`request_identities`], without key types that nodes do

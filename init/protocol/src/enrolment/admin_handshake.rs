@@ -29,8 +29,7 @@ pub enum AdminEvent<'a> {
 
 /// What the caller has to do next.
 pub enum AdminStep {
-    /// Sign this with the ssh key (an agent's `SSH_AGENTC_SIGN_REQUEST` without flags) and return the signature as an
-    /// event.
+    /// Sign this with the ssh key (an agent's `SSH_AGENTC_SIGN_REQUEST`) and return the signature as an event.
     Sign(Vec<u8>),
     /// Send this message.
     Send(Vec<u8>),

@@ -4,26 +4,23 @@
 //! (`PROTOCOL.sshsig`). So an agent that signs for us can't be tricked into signing a login, and the signature of
 //! a login is not accepted here.
 //!
-//! Formats of keys and signatures: RFC 4253 §6.6 and RFC 8709 (Ed25519), RFC 5656 §3.1 (ECDSA), `PROTOCOL.u2f`
-//! (keys on a FIDO token, whose signature covers flags and a counter).
+//! Formats of keys and signatures: RFC 4253 §6.6 and RFC 8709 (Ed25519), RFC 5656 §3.1 (ECDSA), RFC 8332 (RSA),
+//! `PROTOCOL.u2f` (keys on a FIDO token, whose signature covers flags and a counter).
 
 use std::fmt;
 
 use aws_lc_rs::digest;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, UnparsedPublicKey, VerificationAlgorithm,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA512, RsaPublicKeyComponents,
+    UnparsedPublicKey, VerificationAlgorithm,
 };
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-pub use model::ssh::SshReader;
+pub use model::ssh::{SUPPORTED_KEY_TYPES, SshReader};
 use model::ssh::{SshKeyError, SshPublicKey};
 
 /// The SSHSIG namespace: `ssh-keygen -Y sign -n enrolment-1@kubeboot`.
 pub const NAMESPACE: &str = "enrolment-1@kubeboot";
-
-/// The key types whose signatures are accepted, for people.
-pub const SUPPORTED_KEY_TYPES: &str =
-    "ssh-ed25519, ecdsa-sha2-nistp256, ecdsa-sha2-nistp384, sk-ssh-ed25519@openssh.com";
 
 /// The FIDO flag for user presence: a person touched the token (`PROTOCOL.u2f`, `SSH_SK_USER_PRESENCE_REQD`).
 const USER_PRESENT: u8 = 1;
@@ -35,6 +32,8 @@ pub enum SshSignatureError {
     InvalidKey,
     /// The type of the key is not supported.
     UnsupportedKeyType,
+    /// The RSA key has this many bits, which are too few or too many.
+    UnsupportedKeySize(usize),
     /// The signature can't be decoded, or its type differs from the key's.
     MalformedSignature,
     /// Nobody touched the FIDO token.
@@ -47,6 +46,7 @@ impl From<SshKeyError> for SshSignatureError {
     fn from(error: SshKeyError) -> Self {
         match error {
             SshKeyError::Damaged => SshSignatureError::InvalidKey,
+            SshKeyError::UnsupportedSize(bits) => SshSignatureError::UnsupportedKeySize(bits),
             SshKeyError::UnsupportedType => SshSignatureError::UnsupportedKeyType,
         }
     }
@@ -57,6 +57,9 @@ impl fmt::Display for SshSignatureError {
         let text = match self {
             SshSignatureError::InvalidKey => "its public key can't be read",
             SshSignatureError::UnsupportedKeyType => return write!(f, "its type is not one of {SUPPORTED_KEY_TYPES}"),
+            SshSignatureError::UnsupportedKeySize(bits) => {
+                return write!(f, "expected an RSA key of 2048 to 8192 bits, found {bits}");
+            }
             SshSignatureError::MalformedSignature => "it can't be read, or its type differs from its key's",
             SshSignatureError::UserNotPresent => "nobody touched the FIDO token",
             SshSignatureError::VerificationFailed => "it is not by this key, or not for this handshake",
@@ -79,9 +82,14 @@ pub fn format_fingerprint(key: &[u8]) -> String {
 /// Returns the type of a public key (ssh wire format) if [`verify_signature`] supports it.
 ///
 /// # Errors
-/// [`SshSignatureError::InvalidKey`], [`SshSignatureError::UnsupportedKeyType`].
+/// [`SshSignatureError::InvalidKey`], [`SshSignatureError::UnsupportedKeyType`], or an unsupported size.
 pub fn check_key_type(key: &[u8]) -> Result<&'static str, SshSignatureError> {
     Ok(SshPublicKey::parse(key)?.type_name())
+}
+
+/// Returns whether a public key (ssh wire format) is a supported RSA key.
+pub fn is_rsa_key(key: &[u8]) -> bool {
+    matches!(SshPublicKey::parse(key), Ok(SshPublicKey::Rsa { .. }))
 }
 
 /// Encodes strings in the ssh wire format.
@@ -100,7 +108,7 @@ pub fn verify_signature(key: &[u8], message: &[u8], signature: &[u8]) -> Result<
     let signature_type = fields.read_string().ok_or(SshSignatureError::MalformedSignature)?;
     let value = fields.read_string().ok_or(SshSignatureError::MalformedSignature)?;
     let is_fido = matches!(key, SshPublicKey::FidoEd25519 { .. });
-    if signature_type != key.type_name().as_bytes() || !(is_fido || fields.0.is_empty()) {
+    if signature_type != key.signature_type().as_bytes() || !(is_fido || fields.0.is_empty()) {
         return Err(SshSignatureError::MalformedSignature);
     }
     let data = encode_signed_data(message);
@@ -113,6 +121,13 @@ pub fn verify_signature(key: &[u8], message: &[u8], signature: &[u8]) -> Result<
         SshPublicKey::EcdsaP384(key) => {
             let value = decode_ecdsa_signature::<48>(value).ok_or(SshSignatureError::MalformedSignature)?;
             verify_raw_signature(&ECDSA_P384_SHA384_FIXED, key, &data, &value)
+        }
+        SshPublicKey::Rsa { exponent, modulus } => {
+            // Some agents leave out leading zeros (RFC 8332 §3).
+            let zeros = modulus.len().checked_sub(value.len()).ok_or(SshSignatureError::MalformedSignature)?;
+            RsaPublicKeyComponents { n: modulus, e: exponent }
+                .verify(&RSA_PKCS1_2048_8192_SHA512, &data, &[&vec![0; zeros], value].concat())
+                .map_err(|_| SshSignatureError::VerificationFailed)
         }
         SshPublicKey::FidoEd25519 { key, application } => {
             let flags_and_counter: [u8; 5] = fields.0.try_into().map_err(|_| SshSignatureError::MalformedSignature)?;
@@ -141,13 +156,7 @@ fn decode_ecdsa_signature<const N: usize>(value: &[u8]) -> Option<Vec<u8>> {
     let mut fields = SshReader(value);
     let mut out = Vec::with_capacity(2 * N);
     for _ in 0..2 {
-        // RFC 4251 §5, mpint: a positive number has a zero byte in front if its first bit is set, and only then.
-        let number = match fields.read_string()? {
-            [0, rest @ ..] if rest.first().is_some_and(|first| first & 0x80 != 0) => rest,
-            [first, ..] if first & 0x80 != 0 => return None,
-            [] | [0, ..] => return None,
-            plain => plain,
-        };
+        let number = fields.read_number()?;
         out.resize(out.len() + N.checked_sub(number.len())?, 0);
         out.extend(number);
     }

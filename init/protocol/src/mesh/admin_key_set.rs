@@ -7,6 +7,7 @@ use aws_lc_rs::digest;
 use model::codec::{DecodeError, Decoder, append_bytes, append_length};
 
 use crate::admin::objects::AdminObject;
+use crate::enrolment::ssh;
 use crate::mesh::record::MAX_RECORD_BODY;
 
 /// The format version that this release writes and reads.
@@ -25,7 +26,7 @@ const DIGEST_LENGTH: usize = 32;
 /// The admin keys in one record, sorted and without duplicates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdminKeySet {
-    /// Keys of admins (SSH wire format).
+    /// Keys of admins (SSH wire format), or digests for RSA keys.
     pub listed: BTreeSet<Vec<u8>>,
     /// SHA-256 digests of removed keys.
     pub removed: BTreeSet<[u8; DIGEST_LENGTH]>,
@@ -33,6 +34,12 @@ pub struct AdminKeySet {
 
 fn hash_key(key: &[u8]) -> [u8; DIGEST_LENGTH] {
     digest::digest(&digest::SHA256, key).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// Returns what a record lists for a key. An RSA key may exceed [`MAX_KEY_LENGTH`], and older nodes would then reject
+/// the whole record. To them, its digest is a key of an unknown type.
+fn encode_entry(key: &[u8]) -> Vec<u8> {
+    if ssh::is_rsa_key(key) { ssh::encode_strings(&[b"sha256", &hash_key(key)]) } else { key.to_vec() }
 }
 
 /// Returns the number of bytes that a key takes in a record.
@@ -43,27 +50,32 @@ fn encoded_length(key: &[u8]) -> usize {
 impl AdminKeySet {
     /// Builds the set from the cluster's objects, with the same result on every control plane. If not everything
     /// fits, it leaves out the oldest removed keys and the newest listed ones.
+    ///
+    /// RSA keys are left to [`Self::from_settings`]. An older control plane does not list them, and the two would
+    /// keep replacing each other's record.
     pub fn from_cluster(objects: &[AdminObject]) -> Self {
         let mut by_time: Vec<&AdminObject> = objects.iter().collect();
         by_time.sort_by_key(|object| (object.changed_at, object.key_line.key.clone()));
         let removed = by_time.iter().rev().filter(|object| !object.listed).take(MAX_REMOVED_KEYS);
         let removed = removed.map(|object| hash_key(&object.key_line.key)).collect();
         let listed = by_time.iter().filter(|object| object.listed).map(|object| object.key_line.key.clone());
-        AdminKeySet { listed: BTreeSet::new(), removed }.with_listed_keys(listed)
+        AdminKeySet { listed: BTreeSet::new(), removed }.with_listed_keys(listed.filter(|key| !ssh::is_rsa_key(key)))
     }
 
     /// Builds the set from the keys in one control plane's settings, without those that the cluster's record lists
-    /// or that were removed. If not everything fits, it leaves out the last ones.
+    /// or that were removed, and from the cluster's RSA keys. If not everything fits, it leaves out the last ones.
     pub fn from_settings(keys: impl IntoIterator<Item = Vec<u8>>, objects: &[AdminObject]) -> Self {
         let in_cluster = AdminKeySet::from_cluster(objects).listed;
+        let rsa_keys = objects.iter().map(|object| object.key_line.key.clone()).filter(|key| ssh::is_rsa_key(key));
         let was_removed = |key: &Vec<u8>| objects.iter().any(|object| !object.listed && object.key_line.key == *key);
-        AdminKeySet::default()
-            .with_listed_keys(keys.into_iter().filter(|key| !in_cluster.contains(key) && !was_removed(key)))
+        AdminKeySet::default().with_listed_keys(
+            keys.into_iter().chain(rsa_keys).filter(|key| !in_cluster.contains(key) && !was_removed(key)),
+        )
     }
 
     fn with_listed_keys(mut self, keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
         let mut free_bytes = MAX_RECORD_BODY - 1 - 2 - 2 - self.removed.len() * DIGEST_LENGTH;
-        for key in keys.into_iter().filter(|key| key.len() <= MAX_KEY_LENGTH) {
+        for key in keys.into_iter().map(|key| encode_entry(&key)).filter(|key| key.len() <= MAX_KEY_LENGTH) {
             if self.listed.len() >= MAX_LISTED_KEYS || encoded_length(&key) > free_bytes {
                 break;
             }
@@ -87,7 +99,7 @@ impl AdminKeySet {
 
     /// Whether this key belongs to an admin.
     pub fn is_admin(&self, key: &[u8]) -> bool {
-        self.listed.contains(key) && !self.has_removed(key)
+        self.listed.contains(&encode_entry(key)) && !self.has_removed(key)
     }
 
     /// Encodes the set as the body of a record.
@@ -173,6 +185,20 @@ mod tests {
         assert_eq!(AdminKeySet::parse(&twice), Err(DecodeError::InvalidForm("order of admin keys")));
         let too_long = DecodeError::TooLong { field: "list of admin keys", max: MAX_LISTED_KEYS, actual: 129 };
         assert_eq!(AdminKeySet::parse(&[FORMAT, 0, 129]), Err(too_long));
+    }
+
+    #[test]
+    fn rsa_keys_of_any_size_fit_in_the_first_format() {
+        let rsa_object = |number: usize| {
+            let key_line = AdminKeyLine::parse(&model::ssh::sample_rsa_line(8192 - 48 * number)).unwrap();
+            AdminObject { key_line, ..admin_object(1, number > 0) }
+        };
+        let objects: Vec<_> = (0..=MAX_LISTED_KEYS).map(rsa_object).collect();
+        let admin_keys = AdminKeySet::parse(&AdminKeySet::from_settings([], &objects).bytes()).unwrap();
+        assert!(objects.iter().all(|object| admin_keys.is_admin(&object.key_line.key) == object.listed));
+        assert!(admin_keys.listed.iter().all(|entry| ssh::check_key_type(entry).is_err()), "a digest can't sign");
+        assert!(AdminKeySet::from_cluster(&objects[1..]).is_empty(), "as an older control plane signs it");
+        assert!(AdminKeySet::from_cluster(&objects).has_removed(&objects[0].key_line.key));
     }
 
     #[test]

@@ -257,7 +257,7 @@ fn real_ssh_agent_signs_with_every_supported_key_type() {
     let _process = TestProcess(agent);
     let socket_exists = || socket.exists().then_some(()).ok_or("no socket".to_owned());
     wait::wait_until("ssh-agent", TEST_TIMEOUT, Duration::from_millis(5), socket_exists).unwrap();
-    for key_type in ["ed25519", "ecdsa -b 256", "ecdsa -b 384"] {
+    for key_type in ["ed25519", "ecdsa -b 256", "ecdsa -b 384", "rsa -b 2048", "rsa -b 4096"] {
         let file = folder.join(key_type.replace(' ', ""));
         let run = |command: &mut Command| assert!(command.status().unwrap().success(), "{command:?}");
         run(Command::new("ssh-keygen").args(["-q", "-N", "", "-t"]).args(key_type.split(' ')).arg("-f").arg(&file));

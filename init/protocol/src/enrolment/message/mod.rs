@@ -32,8 +32,8 @@ const HEADER_LENGTH: usize = 2;
 const MAX_ADDRESS_LENGTH: usize = 17;
 /// The maximum length of a certificate request, in bytes.
 const MAX_SIGNING_REQUEST_LENGTH: usize = 1024;
-/// The maximum length of an ssh public key and of an ssh signature, in bytes.
-const MAX_SSH_FIELD_LENGTH: usize = 512;
+/// The maximum length of an ssh public key and of an ssh signature, in bytes: that of an RSA key of 8192 bits.
+const MAX_SSH_FIELD_LENGTH: usize = 1047;
 /// The kind of an admin's proof. The signature in the proof covers it.
 const ADMIN_PROOF_KIND: u8 = 4;
 /// The kind of a grant with a statement.

@@ -8,7 +8,7 @@ const MESSAGE: &[u8] = b"what the two sides said";
 
 /// Signatures of [`MESSAGE`] by `ssh-keygen -Y sign -n enrolment-1@kubeboot`, with keys that were created for
 /// this test and deleted: the key's fingerprint from `ssh-keygen -l`, and the signature file without its armour.
-const SSH_KEYGEN_SIGNATURES: [(&str, &str); 3] = [
+const SSH_KEYGEN_SIGNATURES: [(&str, &str); 4] = [
     (
         "SHA256:OkQFFFnPCN9n1K25UUbPl/hqbjv/o41Lv5AWOdm/I0E",
         "U1NIU0lHAAAAAQAAADMAAAALc3NoLWVkMjU1MTkAAAAgSo/zDm/Ha1EIPnOHdqN4Z8KgVPhzQYXV+c0UPZdQxRsAAAAUZW5yb2xtZW50LTFAa3ViZWJvb3QAAAAAAAAABnNoYTUxMgAAAFMAAAALc3NoLWVkMjU1MTkAAABA1Wy/EpTCE+Syop4mJmgZDs1CIEkSwWH1VADwVDDQSVf6PmdSpFqVSJPq9vO043X1w7Gj9L7Ax9D69LaWDEo2Dw==",
@@ -20,6 +20,10 @@ const SSH_KEYGEN_SIGNATURES: [(&str, &str); 3] = [
     (
         "SHA256:lz9T7/S05S9dCz/su3ITghVfYaFBGdURi6KgXPqD2nQ",
         "U1NIU0lHAAAAAQAAAIgAAAATZWNkc2Etc2hhMi1uaXN0cDM4NAAAAAhuaXN0cDM4NAAAAGEEK+clRMmnls4KP37HcIFCskSNL4nqPWbhhe/6KSAAgMJy7EQv8j+o5RqV/7QYdA7J/yoXsGich1ZtMXdbvmY7ougxVbR2/RnWiLxsCpOhMSaDD92oAPlrdCBNe2teh7ywAAAAFGVucm9sbWVudC0xQGt1YmVib290AAAAAAAAAAZzaGE1MTIAAACDAAAAE2VjZHNhLXNoYTItbmlzdHAzODQAAABoAAAAMB5Atz9gR3v+CaW3jF7FeUxNsRwcvBOzn8xgnWTFFif3Vmz76Ivk6sJPqEXCsZE0XQAAADB391Fi453nI7spzvNkljHMZgCSWuxlf6CaeIMRGcVbs7uf/lnHjT0HA3wWl414RYQ=",
+    ),
+    (
+        "SHA256:ragoUvP3mpm784+Dj66dVLaI96KgwvOivluPTfdpEAk",
+        "U1NIU0lHAAAAAQAAAhcAAAAHc3NoLXJzYQAAAAMBAAEAAAIBAOGEa4dkTt9xq4426emytScnhvUGmC3/7wBaPqRq5JcN2nc5zNTqGlVe3FzyYpCbuY6Po9AyqA7R/FXkjbotfk+aXNsz+EUiPyGRM5DA800FXd7OLqp1e8OeoCA2ilj83alegIefQ0+6+ptDO41ncj3C93fWGD8J3ROcJGMPZGF8iac2EKCVHUHF6p7cwCk9FhzGQbT+boZVQGJadRC9isyda8rS3AQUKV3SGGr7Frlx6YNtK8RGC/F2W6YbxWp9QzyXYrAcdZLKDRoRVLZZ/Wu43aP7zvMjtCwaY4cp8U9x45Va5DZmxlY9QLFpkESNp+/TMvtP2Mk15uLjK+jGHotknmyGYdSJmTIv+YDU/5oSSS8SP2EM+jb7lrvTgNEG/gVhTL7DOcb/Jb+kxvIPC8BmWQ3YaiWDzBJtDmray7YpKNz4rx5f2f/fTEEYBHg33F0M8JTby5hz9h30zTJkmf8dK0l+LqK9nYNoh2bAs+0LR0fz/ifYNJd2ef6TkkSpGcxzRoZpsP37p5lK/IUW/7ZJoTa+8uJU3wDHcf7K+MCwG26OB1/WDZ+FSUrug1KsoAAR2JjS1uygN9m3FLVLlEjo/bqPcEb3FIU2wzf/xMUs6TwvvgTK3hpNXF9aZCuzuCAFUS5iol2u3K6VDQTboNY/1j2u5Tz9CLIVCbYervE3AAAAFGVucm9sbWVudC0xQGt1YmVib290AAAAAAAAAAZzaGE1MTIAAAIUAAAADHJzYS1zaGEyLTUxMgAAAgAbzod/lSm+xTzTchdhC0rfHx7vxCOCtfu2nkudySFYVJi4fKBNtzu50lmC4g0qAF2rEK5eTp6Hw4YB2HXu4uyzJdAlsu7r46tvDSV1Knf3xfg0FarHlrU0K4W3j3qcaY7TmyPMcNeIznmPAlUOiORtC3SjZhphuHC1iinclxedKyHGVixzTLj7tp1i4tzM0vGoOqYRys+QQB58VdzGyj/G3KH0PbWnZ0hYKcbDHoiu9ekfUqF7qRsnN+fGNxC6jVg+eSjZ3fSaLHOKAgaKNuEsZTNe/l7RBAT8wZL+6ejlM+3be5HGzOg5/AWD/Q11GKbmoMOtzTqPGdqVU1ikaDZdy8xnnbpeX2QJDNj8mrD4ILGA7blTsGiLd8P0r82zr9ixY81RM5CKsbk6srkdSio9WFV6zf2YuP39e1gtUnRL9ROAko8phmnRXWAgr5373Q0O6+GUjomtNRepGgeZzXIgdCPwYDfsuEyiqQCm8tu+hGBkDcBENVz49EUG5jHL6J8wASpYpSkcTCsiHUJJ0hqKm5bEhIlO8NdZa7oAP6FCjPBwmzylOlp+zA3wFaCAlaDinE5YzPh1GQDNpiqQZ7TvhWtCPry5uL6Sp6vs8Uqs4FWuRMriSVwr7fUt9L/m2dG8Iiqoa8Q84AsZKIS5VeKe9Fb7zdvuA5aB7VxEZaBkIA==",
     ),
 ];
 
@@ -96,9 +100,9 @@ fn unsupported_and_mismatched_key_types_are_rejected() {
     let (ecdsa, ecdsa_signature) = parse_signature_file(SSH_KEYGEN_SIGNATURES[1].1);
     assert_eq!(verify_signature(&ed25519, MESSAGE, &ecdsa_signature), Err(SshSignatureError::MalformedSignature));
     assert_eq!(verify_signature(&ecdsa, MESSAGE, &signature), Err(SshSignatureError::MalformedSignature));
-    let rsa = encode_strings(&[b"ssh-rsa", b"\x01\x00\x01", b"n"]);
+    let dsa = encode_strings(&[b"ssh-dss", b"\x01\x00\x01", b"n"]);
     assert_eq!(
-        verify_signature(&rsa, MESSAGE, &encode_strings(&[b"ssh-rsa", b"s"])),
+        verify_signature(&dsa, MESSAGE, &encode_strings(&[b"ssh-dss", b"s"])),
         Err(SshSignatureError::UnsupportedKeyType)
     );
     assert_eq!(verify_signature(b"", MESSAGE, &signature), Err(SshSignatureError::InvalidKey));
@@ -110,6 +114,18 @@ fn unsupported_and_mismatched_key_types_are_rejected() {
         verify_signature(&ed25519, MESSAGE, &[&signature[..], b"\0"].concat()),
         Err(SshSignatureError::MalformedSignature)
     );
+}
+
+#[test]
+fn rsa_key_needs_a_usual_exponent_and_a_signature_with_sha512() {
+    let (key, signature) = parse_signature_file(SSH_KEYGEN_SIGNATURES[3].1);
+    let sha1 = encode_strings(&[b"ssh-rsa", &signature[signature.len() - 512..]]);
+    assert_eq!(verify_signature(&key, MESSAGE, &sha1), Err(SshSignatureError::MalformedSignature));
+    let check = |exponent: &[u8]| check_key_type(&encode_strings(&[b"ssh-rsa", exponent, &key[key.len() - 513..]]));
+    assert_eq!(check(&[37]), Ok("ssh-rsa"));
+    for exponent in [&[][..], &[1], &[4], &[0, 37], &[1, 0, 0, 1]] {
+        assert_eq!(check(exponent), Err(SshSignatureError::InvalidKey), "{exponent:?}");
+    }
 }
 
 #[test]
@@ -127,7 +143,7 @@ fn ecdsa_numbers_have_only_one_encoding() {
 proptest! {
     #[test]
     fn signature_or_key_with_changed_byte_is_rejected(
-        example in 0usize..4,
+        example in 0usize..5,
         position: prop::sample::Index,
         value: u8,
         change_key: bool,

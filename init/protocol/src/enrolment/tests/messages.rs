@@ -219,7 +219,7 @@ fn any_message(size: usize) -> impl Strategy<Value = Vec<u8>> {
         any_hello(),
         any_server_proof(),
         any_request(size.min(1024)),
-        any_admin_proof(size.min(512)),
+        any_admin_proof(size.min(1047)),
         any_grant(size),
         Just(encode_and_check(&Message::Admitted)),
         any_rejection(),
@@ -324,7 +324,7 @@ fn longest_messages_match_documented_sizes() {
         (ProtocolVersions::SUPPORTED_BY_WORKERS, [5; 32], 1, build_largest_statement(), [6; 64]);
     let proof = WorkerProof { versions, nonce, time, cluster, statement, signature };
     assert_eq!(length(Message::WorkerProof(proof)), max_length::WORKER_PROOF);
-    let blob = vec![0; 512];
+    let blob = vec![0; 1047];
     assert_eq!(length(Message::AdminProof(AdminProof { key: blob.clone(), signature: blob })), max_length::ADMIN_PROOF);
     let release = "1.37.2-4".parse().unwrap();
     assert_eq!(
