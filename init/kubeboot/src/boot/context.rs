@@ -12,6 +12,7 @@ use model::plan::record::NodeIdentity;
 use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, PlanStep, StateError};
 use model::preflight::{self, Severity};
 use model::release::ReleaseVersion;
+use model::settings::founder_keys::check_founder_keys;
 use model::settings::pinned::{self, PinnedSettings};
 use model::settings::{Role, Settings, ValidatedSettings, validate_inputs};
 use model::sources::parse_sources;
@@ -108,6 +109,7 @@ pub fn load_effective_config(
             .warnings
             .iter()
             .for_each(|warning| reporter.print(|colors| console_text::format_warning(warning, colors)));
+        check_founder_keys(&current).map_err(|report| CommandError { exit: Exit::BadInput, report })?;
         return Ok(EffectiveConfig::for_new_machine(current));
     };
     let pinned = PinnedSettings::parse(&String::from_utf8_lossy(&text)).map_err(|error| match error {

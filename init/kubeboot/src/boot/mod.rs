@@ -2,6 +2,8 @@
 //! machine that is set up the plan is empty, and only files that a power-off deletes are rendered again.
 
 mod context;
+#[cfg(test)]
+mod founder_tests;
 pub mod health;
 pub mod images;
 pub mod initrd;

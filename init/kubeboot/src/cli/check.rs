@@ -4,6 +4,7 @@ use model::console_text::{ColorMode, ErrorReport, format_note};
 use model::exit::Exit;
 use model::facts::network_config::read_match_section;
 use model::settings::description::{DescribedSetting, describe_given_settings};
+use model::settings::founder_keys::check_founder_keys;
 use model::settings::{Role, ValidatedSettings};
 use model::sources::{REJECTED_STATE, parse_sources};
 use protocol::admin::key_line::collect_settings_keys;
@@ -64,8 +65,13 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
         model::sources::check_sources(&sources).map_err(|report| CommandError { exit: Exit::BadInput, report })?;
     let is_complete = parse_sources(&sources).remote_files.is_empty();
     let (settings, notes) = (describe_given_settings(&validated), collect_notes(&validated, &args.sources));
-    // A file that was not downloaded may hold the role or the token.
-    let role = if is_complete { check_role(&EffectiveConfig::for_new_machine(validated)) } else { Ok(None) };
+    // A file that was not downloaded may hold the role, the token or a key.
+    let keys = check_founder_keys(&validated).map_err(|report| CommandError { exit: Exit::BadInput, report });
+    let role = if is_complete {
+        keys.and_then(|()| check_role(&EffectiveConfig::for_new_machine(validated)))
+    } else {
+        Ok(None)
+    };
     let role = role.map_err(|error| CommandError {
         report: ErrorReport { state: REJECTED_STATE.to_owned(), ..error.report },
         ..error
@@ -156,10 +162,13 @@ mod tests {
         assert_eq!(check(&[volume, "kubeboot.role=init"]), Ok(Exit::Success));
         assert_eq!(check(&[user_data, "kubeboot.role=worker", token]), Ok(Exit::Success));
         assert_eq!(check(&["console=ttyS0 kubeboot.role=init"]), Ok(Exit::Success));
+        let short_key =
+            file("short", &format!("#cloud-config\nssh_authorized_keys: [{}]", model::ssh::sample_rsa_line(1024)));
         for wrong in [
             &[user_data, "kubeboot.role=worker"][..],
             &[user_data, "kubeboot.role=control-plane", token],
             &[user_data, "kubeboot.rloe=init"],
+            &[&short_key, "kubeboot.role=init"],
             &["no-such-file"],
         ] {
             assert_eq!(check(wrong), Err(Exit::BadInput), "{wrong:?}");

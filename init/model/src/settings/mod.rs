@@ -6,6 +6,7 @@ mod cidr;
 pub mod description;
 mod diagnostics;
 pub mod file_policy;
+pub mod founder_keys;
 mod inputs;
 pub mod keys;
 mod origin;

@@ -38,6 +38,8 @@ pub struct ValidatedSettings {
     pub token: Option<Token>,
     /// The origin of each key that a source gave. A key that is missing here has its default.
     pub origins: BTreeMap<String, Origin>,
+    /// How many lines `ssh_authorized_keys` had, including those that are no keys.
+    pub ssh_key_lines: usize,
     /// What an admin should know.
     pub warnings: Vec<SettingWarning>,
 }
@@ -86,6 +88,7 @@ pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<Sett
     }
     let mut origins: BTreeMap<String, Origin> =
         validator.values.iter().map(|(key, value)| ((*key).to_owned(), value.origin.clone())).collect();
+    let ssh_key_lines = inputs.os.ssh_authorized_keys.as_ref().map_or(0, |(_, lines)| lines.len());
     let os = validator.parse_os(inputs.os, &mut origins, &mut warnings);
     if let Some(more) = warnings.len().checked_sub(MAX_REPORTED).filter(|more| *more > 0) {
         let origin = warnings[MAX_REPORTED].origin.clone();
@@ -93,7 +96,9 @@ pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<Sett
         warnings.push(SettingWarning { origin, text: format!("{more} more notes of this kind") });
     }
     match validator.problems.is_empty() {
-        true => Ok(ValidatedSettings { settings: Settings { os, ..settings }, token, origins, warnings }),
+        true => {
+            Ok(ValidatedSettings { settings: Settings { os, ..settings }, token, origins, ssh_key_lines, warnings })
+        }
         false => Err(limit_errors(validator.problems)),
     }
 }
