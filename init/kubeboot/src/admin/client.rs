@@ -55,7 +55,10 @@ pub struct AdminClient {
 /// An admin's authenticated connection to a node.
 pub struct AdminConnection {
     channel: Channel,
-    server_address: String,
+    /// The address at which the node answered. Behind a NAT, it is not the node's own.
+    pub server_address: SocketAddr,
+    /// The name or address that the user gave, without a port.
+    pub host: String,
     /// The node at the other end.
     pub node: VerifiedNode,
     /// The cluster that the node has proven to belong to.
@@ -131,7 +134,7 @@ impl AdminClient {
         let mut last_error = unreachable("it has no address".to_owned());
         for address in addresses {
             for identity in identities {
-                match connect_with_key(&address, expected, identity) {
+                match connect_with_key(&self.host.host, &address, expected, identity) {
                     Ok(connection) => return Ok(connection),
                     // An admin's key may follow a key that is no admin's.
                     Err(ConnectionError { error, retry: Retry::NextKey }) => last_error = error,
@@ -161,6 +164,7 @@ struct ConnectionError {
 
 /// Runs one handshake with one server and one key.
 fn connect_with_key(
+    host: &str,
     address: &SocketAddr,
     expected: &ExpectedCluster,
     identity: &SshIdentity,
@@ -213,7 +217,13 @@ fn connect_with_key(
                     ConnectionError { error: build_connection_error(Exit::Rejected, reason, fix), retry: Retry::Never }
                 })?;
                 channel.set_timeouts(ChannelTimeouts { message: FRAME_TIMEOUT, total: ADMIN_REQUEST_TIMEOUT });
-                return Ok(AdminConnection { channel, server_address, node, cluster: *cluster });
+                return Ok(AdminConnection {
+                    channel,
+                    server_address: *address,
+                    host: host.to_owned(),
+                    node,
+                    cluster: *cluster,
+                });
             }
             AdminStep::Failed(error) => return Err(classify_handshake_error(&error, &server_address, identity)),
         }
@@ -306,7 +316,7 @@ impl AdminConnection {
         max_length: u64,
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
-        let (server, summary) = (self.server_address.clone(), request.failure_summary());
+        let (server, summary) = (self.server_address, request.failure_summary());
         let failed = |reason: String| {
             let fix =
                 "list the objects to see what was done, read the journal of kubeboot-agent on the node, and try again.";

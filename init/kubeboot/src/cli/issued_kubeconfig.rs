@@ -1,12 +1,14 @@
 //! A kubeconfig with a client certificate for a person. The private key is created on this machine, and only the
 //! kubeconfig contains it.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use model::certificates::{CertificateSpec, verification};
 use model::console_text::{self, ColorMode};
 use model::exit::Exit;
-use model::kubernetes::kubeconfig;
+use model::kubernetes::{API_PORT, kubeconfig};
+use model::settings::syntax::is_dns_name;
 use protocol::admin::AdminRequest;
 use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::IssuedCertificate;
@@ -17,6 +19,33 @@ use crate::cli::output::{build_error, print_text};
 use crate::cli::target::Connection;
 use crate::node::keys;
 use crate::sys::files;
+
+/// The flag of the commands that create a kubeconfig.
+#[derive(Debug, Default, clap::Args)]
+pub struct ServerArgs {
+    /// Where kubectl reaches the API server. By default a control plane's own address, or, if --node leads through a
+    /// NAT, that host with port 6443
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_server_url)]
+    server: Option<String>,
+}
+
+fn parse_server_url(text: &str) -> Result<String, String> {
+    let text = text.trim_start_matches("https://").trim_end_matches('/').to_ascii_lowercase();
+    let address = text.trim_matches(['[', ']']).parse::<IpAddr>().map(|address| SocketAddr::new(address, API_PORT));
+    if let Ok(address) = address.or_else(|_| text.parse()) {
+        return Ok(format!("https://{address}"));
+    }
+    match text.split_once(':').map_or((&text[..], Ok(API_PORT)), |(host, port)| (host, port.parse())) {
+        (host, Ok(port @ 1..)) if is_dns_name(host.trim_end_matches('.')) => Ok(format!("https://{host}:{port}")),
+        _ => Err("expected a host name or an address, with or without a port".to_owned()),
+    }
+}
+
+/// Returns the URL of the API server at `host`, unless that host's `address` is a control plane's own.
+fn find_external_server(host: &str, address: IpAddr, servers: &[SocketAddr]) -> Option<String> {
+    let is_direct = servers.iter().any(|server| server.ip() == address.to_canonical());
+    parse_server_url(host).or_else(|_| parse_server_url(&address.to_string())).ok().filter(|_| !is_direct)
+}
 
 /// A person's kubeconfig. It contains a private key, so it does not implement `Debug`.
 pub struct IssuedKubeconfig {
@@ -30,6 +59,7 @@ pub struct IssuedKubeconfig {
 /// to request; `build_request` wraps the signing request in a request to the control plane.
 pub fn request_kubeconfig(
     connection: Connection,
+    args: &ServerArgs,
     certificate: &CertificateSpec,
     build_request: impl FnOnce(Base64Bytes) -> AdminRequest,
 ) -> Result<IssuedKubeconfig, CommandError> {
@@ -37,6 +67,10 @@ pub fn request_kubeconfig(
     let failed =
         |reason: String| build_error(Exit::Failure, summary, reason, "report this as a bug, with both releases.");
     let (der, key) = keys::create_signing_request(certificate).map_err(|error| failed(error.to_string()))?;
+    let reached = match &connection {
+        Connection::Remote(remote) => Some((remote.host.clone(), remote.server_address.ip())),
+        Connection::Local(_) | Connection::NotANode => None,
+    };
     let issued: IssuedCertificate = connection.call(&build_request(Base64Bytes(der)))?;
     // A certificate for another key would be useless, and means that this release and the control plane's disagree.
     let parsed =
@@ -50,7 +84,13 @@ pub fn request_kubeconfig(
     }
     let servers: Vec<String> = issued.servers.iter().map(|server| format!("https://{server}")).collect();
     let (ca, certificate) = (issued.authority.as_bytes(), issued.certificate.as_bytes());
-    let text = kubeconfig::render_for_user(&issued.user, &servers, ca, certificate, key.as_bytes());
+    let external = args.server.clone().or_else(|| {
+        let url = reached.and_then(|(host, address)| find_external_server(&host, address, &issued.servers))?;
+        let note = format!("the kubeconfig uses {url}, since the node was reached at that host. --server changes it");
+        eprintln!("{}", console_text::format_note(&note, ColorMode::Plain));
+        Some(url)
+    });
+    let text = kubeconfig::render_for_user(&issued.user, external.as_ref(), &servers, ca, certificate, key.as_bytes());
     Ok(IssuedKubeconfig { issued, text })
 }
 
@@ -84,27 +124,47 @@ mod tests {
     use crate::cli::issued_kubeconfig::*;
 
     #[test]
+    fn server_is_the_given_host_unless_a_control_plane_was_reached_directly() {
+        let servers = ["10.0.0.11:6443".parse().unwrap()];
+        let find = |host, address: &str| find_external_server(host, address.parse().unwrap(), &servers);
+        assert_eq!(find("cp-1", "10.0.0.11"), None);
+        assert_eq!(find("CP.example.org", "192.0.2.1").unwrap(), "https://cp.example.org:6443");
+        assert_eq!(find("2001:db8::1", "2001:db8::1").unwrap(), "https://[2001:db8::1]:6443");
+        assert_eq!(parse_server_url("https://localhost:16443/").unwrap(), "https://localhost:16443");
+        assert_eq!(parse_server_url("[::1]:443").unwrap(), "https://[::1]:443");
+        for wrong in ["", "a:0", "a:b", "http://a", "a/b", "a\nb"] {
+            assert!(parse_server_url(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
     fn kubeconfig_is_private_and_names_its_user() {
         let cluster = TestCluster::new();
         let connect = || Connection::Remote(Box::new(cluster.connect(ADA)));
         let kubeconfig = |certificate_request| AdminRequest::Kubeconfig { certificate_request, ttl: DAY };
-        let admin = request_kubeconfig(connect(), &describe_admin_csr(), kubeconfig)
+        let admin = request_kubeconfig(connect(), &ServerArgs::default(), &describe_admin_csr(), kubeconfig)
             .unwrap_or_else(|error| panic!("{:?}", error.report));
         let path = cluster.folder.path().join("kubeconfig");
         admin.save(Some(&path)).unwrap_or_else(|error| panic!("{:?}", error.report));
         assert_eq!(read_mode(&path), 0o600);
         assert!(ApiClient::from_kubeconfig(&path).is_ok());
+        // The control plane was reached on loopback, which is not its own address.
+        assert!(admin.text.contains("server: https://127.0.0.1:6443\n    tls-server-name: kubernetes.default.svc\n"));
+        assert!(admin.text.contains("@kubernetes-127.0.0.1-6443\"\nusers:"));
+        assert_eq!(admin.text.matches("server: ").count(), 3);
 
         // YAML would read this name as a number.
         let (name, groups) = ("123".to_owned(), Vec::new());
         let user = UserSpec { name, groups, ttl: DAY, role: UserRole::View, namespace: None, allow_reserved: false };
         let certificate = user.certificate_spec();
         let create_user = |certificate_request| AdminRequest::UserCreate { user, certificate_request };
-        let issued = request_kubeconfig(connect(), &certificate, create_user)
+        let args = ServerArgs { server: parse_server_url("10.0.0.11").ok() };
+        let issued = request_kubeconfig(connect(), &args, &certificate, create_user)
             .unwrap_or_else(|error| panic!("{:?}", error.report));
         issued.save(Some(&path)).unwrap_or_else(|error| panic!("{:?}", error.report));
         let text = String::from_utf8(files::read_optional(&path).unwrap().unwrap()).unwrap();
         assert!(text.contains("current-context: \"123@kubernetes-10.0.0.11-6443\"\n"), "{text}");
+        assert_eq!(text.matches("server: ").count(), 2);
         assert!(issued.save(Some(&path.join("not/a/folder"))).is_err());
     }
 }

@@ -22,6 +22,8 @@ pub struct Args {
     /// The file to write, with mode 0600; an existing file is replaced. By default, standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: Option<PathBuf>,
+    #[command(flatten)]
+    server: issued_kubeconfig::ServerArgs,
     /// How long the certificate is valid: a number with s, m, h or d; at most 30d
     #[arg(long, default_value = "7d", value_parser = token::parse_lifetime)]
     ttl: u64,
@@ -37,7 +39,8 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 fn create_kubeconfig(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     let connection = target.connect(RequestScope::Cluster)?;
     let request = |certificate_request| AdminRequest::Kubeconfig { certificate_request, ttl: args.ttl };
-    let kubeconfig = issued_kubeconfig::request_kubeconfig(connection, &user::describe_admin_csr(), request)?;
+    let kubeconfig =
+        issued_kubeconfig::request_kubeconfig(connection, &args.server, &user::describe_admin_csr(), request)?;
     kubeconfig.save(args.out.as_deref())?;
     let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(Exit::Success) };
     let issued = &kubeconfig.issued;

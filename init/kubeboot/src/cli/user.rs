@@ -75,6 +75,8 @@ struct CreateArgs {
     /// The file to write, with mode 0600; an existing file is replaced. By default, standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: Option<PathBuf>,
+    #[command(flatten)]
+    server: issued_kubeconfig::ServerArgs,
     /// Output format
     #[arg(long, value_enum, default_value_t, requires_if("json", "out"))]
     output: OutputFormat,
@@ -101,9 +103,10 @@ fn create_user(args: &CreateArgs, target: &Target) -> Result<Exit, CommandError>
     user.validate().map_err(|(reason, fix)| output::build_error(Exit::BadInput, "No user was created", reason, fix))?;
     let connection = target.connect(RequestScope::Cluster)?;
     let certificate = user.certificate_spec();
-    let kubeconfig = issued_kubeconfig::request_kubeconfig(connection, &certificate, |certificate_request| {
-        AdminRequest::UserCreate { user, certificate_request }
-    })?;
+    let kubeconfig =
+        issued_kubeconfig::request_kubeconfig(connection, &args.server, &certificate, |certificate_request| {
+            AdminRequest::UserCreate { user, certificate_request }
+        })?;
     kubeconfig.save(args.out.as_deref())?;
     let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(Exit::Success) };
     let issued = &kubeconfig.issued;

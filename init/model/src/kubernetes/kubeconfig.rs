@@ -64,24 +64,37 @@ fn push_credentials(text: &mut Zeroizing<String>, certificate: &[u8], key: &[u8]
 
 /// Renders a kubeconfig for a person. It has one user, and a cluster and a context for each control plane, so
 /// that it works as long as one of them does. It is secret. `servers` are URLs; the first one is the default.
+/// `external_server` goes before them: a URL, such as that of a NAT, that the API servers' certificates need not name.
 ///
 /// User names are quoted, because YAML would read `123` as a number.
-pub fn render_for_user(name: &str, servers: &[String], ca: &[u8], certificate: &[u8], key: &[u8]) -> Zeroizing<String> {
+pub fn render_for_user(
+    name: &str,
+    external_server: Option<&String>,
+    servers: &[String],
+    ca: &[u8],
+    certificate: &[u8],
+    key: &[u8],
+) -> Zeroizing<String> {
     let ca = STANDARD.encode(ca);
     let cluster_name = |server: &String| match servers {
-        [_] => CLUSTER_NAME.to_owned(),
+        [only] if only == server => CLUSTER_NAME.to_owned(),
         _ => {
             let address = server.trim_start_matches("https://").replace([':', '[', ']'], "-");
             format!("{CLUSTER_NAME}-{}", address.trim_matches('-'))
         }
     };
+    let others = servers.iter().filter(|server| Some(*server) != external_server);
+    let servers: Vec<String> = external_server.into_iter().chain(others).cloned().collect();
     let mut text = Zeroizing::new(String::with_capacity((8 << 10) + servers.len() * (ca.len() + 512)));
     text.push_str("apiVersion: v1\nkind: Config\nclusters:\n");
-    for server in servers {
+    for server in &servers {
         let cluster = cluster_name(server);
         text.push_str(&format!(
             "- name: {cluster}\n  cluster:\n    certificate-authority-data: {ca}\n    server: {server}\n"
         ));
+        if Some(server) == external_server {
+            text.push_str(&format!("    tls-server-name: {API_SERVER_NAME}\n"));
+        }
     }
     text.push_str("contexts:\n");
     for cluster in servers.iter().map(cluster_name) {

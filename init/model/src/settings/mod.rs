@@ -13,7 +13,7 @@ mod origin;
 pub mod pinned;
 pub mod redaction;
 pub mod shared;
-mod syntax;
+pub mod syntax;
 mod validate;
 
 use std::collections::BTreeMap;

@@ -56,7 +56,7 @@ impl RealCluster {
         let issued: IssuedCertificate = self.request_json(plane, ADA, &request(Base64Bytes(der)));
         let server = format!("https://127.0.0.1:{}", fixture::API_PORT);
         let (ca, certificate) = (issued.authority.as_bytes(), issued.certificate.as_bytes());
-        let text = kubeconfig::render_for_user(&issued.user, &[server], ca, certificate, key.as_bytes());
+        let text = kubeconfig::render_for_user(&issued.user, Some(&server), &[], ca, certificate, key.as_bytes());
         let path = self.folder.path().join("kubeconfig");
         std::fs::write(&path, text.as_bytes()).unwrap();
         (issued, ApiClient::from_kubeconfig(&path).unwrap())

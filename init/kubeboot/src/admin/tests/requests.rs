@@ -45,7 +45,7 @@ fn admin_gets_kubeconfig_without_sending_its_private_key() {
     // kubectl and kubeboot's own client can read the kubeconfig. It has one context per control plane.
     let servers: Vec<String> = issued.servers.iter().map(|server| format!("https://{server}")).collect();
     let (ca, certificate) = (issued.authority.as_bytes(), issued.certificate.as_bytes());
-    let text = kubeconfig::render_for_user(&issued.user, &servers, ca, certificate, key.as_bytes());
+    let text = kubeconfig::render_for_user(&issued.user, None, &servers, ca, certificate, key.as_bytes());
     let path = cluster.folder.path().join("kubeconfig");
     std::fs::write(&path, text.as_bytes()).unwrap();
     assert_eq!(ApiClient::from_kubeconfig(&path).unwrap().server(), "https://10.0.0.11:6443");
