@@ -1,6 +1,9 @@
 //! Checks that the documents and the code agree.
 #![allow(clippy::disallowed_methods, reason = "a test that reads the documents")]
 
+#[path = "documents/commands.rs"]
+mod commands;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};

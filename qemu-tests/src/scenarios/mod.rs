@@ -12,6 +12,7 @@ mod damage;
 mod discovery;
 mod guest_agent;
 mod hypervisors;
+mod inspection;
 pub(crate) mod join;
 mod join_rejections;
 mod late_volumes;
@@ -138,7 +139,15 @@ pub const GROUPS: &[ScenarioGroup] = &[
     ),
     group(attacks::SCENARIOS, &["qemu-tests/src/scenarios/attacks", "init/model/src/kubernetes"]),
     group(releases::SCENARIOS, &["qemu-tests/src/scenarios/releases", "image/components"]),
-    group(reset::SCENARIOS, &["qemu-tests/src/scenarios/reset", "init/kubeboot/src/boot/reset"]),
+    group(
+        reset::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/reset",
+            "init/kubeboot/src/boot/reset",
+            "init/kubeboot/src/admin/reset",
+            "init/kubeboot/src/cli/reset",
+        ],
+    ),
     group(damage::SCENARIOS, &["qemu-tests/src/scenarios/damage", "init/kubeboot/src/node", "init/model/src/plan"]),
     group(power_cut::SCENARIOS, &["qemu-tests/src/scenarios/power_cut"]),
     group(

@@ -4,11 +4,18 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 
+use super::admin::{AdminClient, create_ssh_key, read_public_key};
+use super::inspection::check_inspections;
+use super::join::{ClusterTokens, WORKER, await_node_ready, build_founder_spec, build_worker_spec};
 use super::power_cut::read_cluster_id;
 use super::workload;
 use crate::disk::MountedVar;
+use crate::kubectl::command_in_namespace;
 use crate::machine::MachineSpec;
-use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, Scenario, Schedule, TestEnvironment, await_configured};
+use crate::machine::network::TestNetwork;
+use crate::scenario::{
+    ONE_MACHINE, OUTPUT_TIMEOUT, Requirements, STOP_TIMEOUT, Scenario, Schedule, TestEnvironment, await_configured,
+};
 
 /// The scenarios of this file.
 pub const SCENARIOS: &[Scenario] = &[
@@ -23,6 +30,12 @@ pub const SCENARIOS: &[Scenario] = &[
         requirements: ONE_MACHINE,
         schedule: Schedule::Extra(3),
         run: check_reset_parameter,
+    },
+    Scenario {
+        name: "An admin resets a removed worker and a control plane over the network",
+        requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
+        schedule: Schedule::Extra(4),
+        run: check_remote_reset,
     },
 ];
 
@@ -39,6 +52,41 @@ fn check_reset_command(env: &mut TestEnvironment) -> Result<()> {
     let spec = env.build_init_spec(&disk);
     let new_id = bootstrap_and_read_cluster_id(env, spec)?;
     ensure!(new_id != founder.cluster_id, "after the reset, the cluster still has the id {new_id}");
+    Ok(())
+}
+
+fn check_remote_reset(env: &mut TestEnvironment) -> Result<()> {
+    let (tokens, images, key) = (ClusterTokens::new(env), env.create_image_volume()?, create_ssh_key(env, "ann")?);
+    let mut spec = build_founder_spec(env, &tokens, &images)?;
+    spec.kernel_parameters.push(format!("kubeboot.admin=\"{}\"", read_public_key(&key)?));
+    let worker_spec = build_worker_spec(env, &tokens, &images)?;
+    let disks = [spec.disk.clone(), worker_spec.disk.clone()];
+    let (machine, mut worker) = (env.start_machine(spec)?, env.start_machine(worker_spec)?);
+    let mut founder = env.await_ready(machine)?;
+    await_node_ready(&founder.kubectl, WORKER, &*worker)?;
+    let client = AdminClient::new(env, &founder.kubectl, &tokens)?;
+    (0..2).try_for_each(|index| check_inspections(&client, index, &key))?;
+
+    let unconfirmed = format!("{:?}", client.run_ok(&key, &["reset", "--reboot"]));
+    ensure!(unconfirmed.contains("expected a terminal"), "a reset without confirmation answered: {unconfirmed}");
+    // With --cancel, a guard that fails harms no machine.
+    let mut by_variable =
+        command_in_namespace(founder.kubectl.network_namespace.as_deref(), &client.program.to_string_lossy());
+    let output =
+        by_variable.args(["reset", "--cancel"]).env("KUBEBOOT_NODE", TestNetwork::machine_address(0)).output()?;
+    ensure!(String::from_utf8_lossy(&output.stderr).contains("KUBEBOOT_NODE is set"), "found {output:?}");
+    client.run_ok(&key, &["node", "remove", WORKER, "--without-drain"])?;
+    let answer = client.run_ok_at(1, &key, &["reset", "--yes", "--reboot"])?;
+    ensure!(answer.contains(&format!("The worker {WORKER} restarts")), "kubeboot reset answered: {answer}");
+    worker.wait_until_stopped(STOP_TIMEOUT)?;
+    client.run_ok(&key, &["reset", "--yes"])?;
+    founder.machine.cut_power()?;
+    drop((worker, founder.machine));
+    for disk in disks {
+        let spec = env.build_init_spec(&disk);
+        let new_id = bootstrap_and_read_cluster_id(env, spec)?;
+        ensure!(new_id != founder.cluster_id, "after the reset, {} still has the cluster {new_id}", disk.display());
+    }
     Ok(())
 }
 

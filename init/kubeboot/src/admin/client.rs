@@ -318,8 +318,7 @@ impl AdminConnection {
     ) -> Result<u8, AbortError> {
         let (server, summary) = (self.server_address, request.failure_summary());
         let failed = |reason: String| {
-            let fix =
-                "list the objects to see what was done, read the journal of kubeboot-agent on the node, and try again.";
+            let fix = "see what was done, and try again: kubeboot --node ADDRESS logs kubeboot-agent";
             RequestError::new(Exit::Failure, summary, format!("{server}: {reason}"), fix)
                 .with_state("It may have been done.")
         };

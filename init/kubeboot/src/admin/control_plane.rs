@@ -209,6 +209,7 @@ impl AdminService for ControlPlaneAdmin {
             AdminRequest::Status { .. }
             | AdminRequest::Logs { .. }
             | AdminRequest::SupportBundle {}
+            | AdminRequest::Inspect(_)
             | AdminRequest::Members {} => {
                 let result = self.machine.handle_request(request, Some(&*self.cluster_api), now, sink);
                 result.unwrap_or_else(|| {

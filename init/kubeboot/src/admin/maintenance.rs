@@ -8,13 +8,13 @@ use model::etcd::snapshots::SnapshotKind;
 use model::exit::Exit;
 use model::paths;
 use protocol::admin::key_line::AdminKeyLine;
-use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
+use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, ResetTarget};
 use protocol::admin::{AbortError, KEEPALIVE_INTERVAL, RequestError};
 use serde_json::json;
 
 use crate::admin::output::{AnswerSink, write_json};
 use crate::admin::service::Caller;
-use crate::admin::upgrade;
+use crate::admin::{reset, upgrade};
 use crate::cluster::maintenance;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::etcd::{self, backup, snapshots};
@@ -114,7 +114,9 @@ fn dispatch_request(
             upgrade::steer_cluster_upgrade(root, &this_node, caller, Some(command), sink)
         }
         MaintenanceRequest::ReleaseVerify {} => upgrade::verify_releases(root, sink),
-        MaintenanceRequest::Node { name, .. } if *name != this_node.node.name => {
+        MaintenanceRequest::Node { name, .. } | MaintenanceRequest::Reset { name, .. }
+            if *name != this_node.node.name =>
+        {
             Err(refuse(format!("this machine is {}, not {name}", this_node.node.name), "name its address with --node."))
         }
         MaintenanceRequest::Node { action, drain_timeout, force, .. } => {
@@ -123,6 +125,14 @@ fn dispatch_request(
                 wake_supervisor(root);
             }
             result
+        }
+        MaintenanceRequest::ResetTarget {} => {
+            let control_plane = this_node.is_control_plane();
+            Ok(write_json(sink, &ResetTarget { name: this_node.node.name, control_plane })?)
+        }
+        MaintenanceRequest::Reset { action, .. } => {
+            reset::apply_reset_action(root, *action).map_err(AbortError::Failed)?;
+            Ok(write_json(sink, &json!({}))?)
         }
         MaintenanceRequest::EtcdSnapshot {} => {
             let name =

@@ -4,11 +4,13 @@
 
 pub mod client;
 pub mod control_plane;
+mod inspection;
 pub mod known_clusters;
 mod maintenance;
 pub mod output;
 pub mod recorded_admins;
 pub mod removal;
+pub mod reset;
 pub mod service;
 pub mod session;
 pub mod ssh_identity;

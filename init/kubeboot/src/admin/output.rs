@@ -201,6 +201,8 @@ pub struct Programs {
     pub kubeboot: PathBuf,
     /// systemd's journalctl(1), and its first arguments.
     pub journalctl: Vec<String>,
+    /// systemd-run(1).
+    pub systemd_run: &'static str,
     /// Returns whether systemd knows no unit of this name.
     pub is_unit_unknown: fn(&str) -> bool,
     /// How often the waiting client gets a keepalive while a program runs.
@@ -213,6 +215,7 @@ impl Default for Programs {
         Programs {
             kubeboot,
             journalctl: vec!["journalctl".to_owned()],
+            systemd_run: "systemd-run",
             is_unit_unknown: systemd::is_unit_unknown,
             keepalive_interval: KEEPALIVE_INTERVAL,
         }
@@ -272,7 +275,7 @@ pub fn stream_program_output(
     sink: &mut dyn AnswerSink,
 ) -> Result<(), AbortError> {
     let failed =
-        |reason: String| RequestError::new(Exit::Failure, summary, reason, "read the journal of kubeboot-agent there.");
+        |reason: String| RequestError::new(Exit::Failure, summary, reason, "try again, or see: kubeboot status");
     let (name, first_arguments) =
         program.split_first().ok_or_else(|| failed("no program is configured for it".to_owned()))?;
     let child = Command::new(name)

@@ -10,7 +10,7 @@ use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS, Request
 
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
-use crate::admin::support_bundle;
+use crate::admin::{inspection, support_bundle};
 use crate::mesh::members_socket;
 use crate::sys::error::HostError;
 use crate::sys::process;
@@ -115,6 +115,7 @@ impl MachineAdmin {
             AdminRequest::Logs { unit, follow, lines } => {
                 output::write_logs(&self.programs, unit.as_deref(), *follow, *lines, sink)
             }
+            AdminRequest::Inspect(command) => inspection::write_inspection(&self.programs, *command, sink),
             AdminRequest::SupportBundle {} => {
                 support_bundle::write_bundle(&self.root, &self.programs, cluster_api, now, sink)
             }

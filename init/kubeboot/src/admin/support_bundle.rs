@@ -8,10 +8,13 @@ use flate2::write::GzEncoder;
 use model::certificates::UnixSeconds;
 use model::exit::Exit;
 use model::paths;
+use model::timeline::TimelineFormat;
+use protocol::admin::inspection::Inspection;
 use protocol::admin::redact::Redactor;
 use protocol::admin::{AbortError, RequestError};
 use serde_json::{Value, json};
 
+use crate::admin::inspection::run_inspection;
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
 use crate::sys::root::SystemRoot;
@@ -69,14 +72,18 @@ pub fn write_bundle(
         }
     }
     let kubeboot = programs.kubeboot.to_string_lossy().into_owned();
-    for (name, arguments) in [
-        ("status.json", &["status", "--why", "--output=json"][..]),
-        ("status.txt", &["status"]),
-        ("plan.json", &["plan", "--output=json"]),
-        ("preflight.json", &["preflight", "--output=json"]),
-        ("timeline.txt", &["timeline"]),
+    bundle.add_program_output("status.json", &kubeboot, &["status", "--why", "--output=json"])?;
+    bundle.add_program_output("status.txt", &kubeboot, &["status"])?;
+    for (name, inspection) in [
+        ("plan.json", Inspection::Plan { json: true }),
+        ("preflight.json", Inspection::Preflight { role: None, json: true }),
+        ("timeline.txt", Inspection::Timeline { format: TimelineFormat::Table }),
     ] {
-        bundle.add_program_output(name, &kubeboot, arguments)?;
+        match run_inspection(programs, inspection, bundle.sink) {
+            Ok(output) => bundle.add_file(name, (output.stdout + &output.stderr).into_bytes())?,
+            // A bundle is also wanted from a machine whose systemd starts no service.
+            Err(_) => bundle.add_program_output(name, &kubeboot, &inspection.list_arguments())?,
+        }
     }
     let journal: [(&str, &[&str]); 3] = [
         ("journal.txt", &["--boot=0", "--lines=50000"]),

@@ -131,7 +131,8 @@ impl Agent<'_> {
         if removed {
             let name = &self.this_node.node.name;
             let message = format!(
-                "the cluster has removed {name}: etcd no longer has a member with this name. Fix: kubeboot reset"
+                "the cluster has removed {name}: etcd no longer has a member with this name. Fix: \
+                 kubeboot --node ADDRESS reset"
             );
             systemd::notify_status(&message);
             warn!("{message}");

@@ -55,10 +55,10 @@ impl CommandError {
     }
 }
 
-/// If the fix is `kubeboot reset`, adds the kernel parameter that does the same where nobody can log in.
+/// If a fix names `kubeboot reset`, adds the kernel parameter that does the same where nobody can log in.
 fn add_reset_parameter(root: &SystemRoot, report: &ErrorReport) -> ErrorReport {
     let mut report = report.clone();
-    if report.fix.last().is_some_and(|last| last.ends_with("kubeboot reset")) {
+    if report.fix.iter().chain(&report.reasons).any(|line| line.contains("kubeboot reset")) {
         report.fix.extend(crate::boot::reset::read_reset_id(root).map(|id| reset::describe_reset_parameter(&id)));
     }
     report
@@ -306,6 +306,8 @@ mod tests {
         let clock_error =
             CommandError::damaged(&StateError::ClockBehind { path: String::new(), description: String::new(), now: 0 });
         assert_eq!(add_reset_parameter(&root, &clock_error.report), clock_error.report);
+        let rejection = ErrorReport { fix: vec!["kubeboot reset, then join".to_owned()], ..clock_error.report };
+        assert!(add_reset_parameter(&root, &rejection).to_line().contains("kubeboot.reset="));
         assert!(
             clock_error.exit.is_retried() && !error.exit.is_retried(),
             "a time server can set the clock, but damage stays"

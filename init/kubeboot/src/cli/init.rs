@@ -126,7 +126,7 @@ pub fn save_typed_settings(
         Err(ManualSettingsError::InvalidSettings(problems)) => build_settings_error(&problems),
         Err(ManualSettingsError::AlreadySetUp) => {
             let reason = "its settings have been pinned since it became a node".to_owned();
-            build_input_error("This machine is already set up", reason, "to start over: kubeboot reset.")
+            build_input_error("This machine is already set up", reason, "to start over: kubeboot --node ADDRESS reset")
         }
         Err(ManualSettingsError::Write(error)) => {
             let reason = format!("{}: {error}", paths::MANUAL_SETTINGS);
@@ -142,7 +142,7 @@ pub fn start_boot_unit(note: PrintNote, limit: Duration) -> Result<BootProgress,
     match systemd::restart_unit(BOOT_UNIT, limit) {
         Ok(()) => Ok(BootProgress::Configured),
         Err(_) if systemd::is_unit_starting(BOOT_UNIT) => {
-            note("The boot continues in the background. See: kubeboot status");
+            note("The boot continues in the background. The console shows its progress");
             Ok(BootProgress::InProgress)
         }
         Err(error) => {
@@ -150,7 +150,7 @@ pub fn start_boot_unit(note: PrintNote, limit: Duration) -> Result<BootProgress,
                 summary: "This machine did not become a node".to_owned(),
                 reasons: vec![error.to_string()],
                 state: String::new(),
-                fix: vec![format!("see why: systemctl status {BOOT_UNIT}")],
+                fix: vec!["correct the boot's own error, which the console shows.".to_owned()],
             };
             Err(CommandError { exit: Exit::Failure, report })
         }

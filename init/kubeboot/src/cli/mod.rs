@@ -7,6 +7,7 @@ mod check;
 mod completion;
 mod etcd;
 mod init;
+mod inspection;
 mod issued_kubeconfig;
 mod join;
 mod kubeconfig;
@@ -67,8 +68,6 @@ enum LocalCommand {
     /// Configure this machine as the node that its settings describe
     #[command(hide = true)]
     Boot(boot::Args),
-    /// Show what a boot would change on this machine
-    Plan(plan::Args),
     /// In the initrd: mount /var, make /etc writable for this boot, and set the machine ID
     #[command(hide = true)]
     Initrd(initrd::Args),
@@ -86,8 +85,6 @@ enum LocalCommand {
     OsHealth(os_health::Args),
     /// Show what a boot would make of user-data and other settings, on any machine
     Check(check::Args),
-    /// Check whether this machine can be a node, and list every problem with its fix
-    Preflight(preflight::Args),
     /// Bootstrap a cluster on this machine
     Init(init::Args),
     /// Join this machine to a cluster
@@ -95,10 +92,6 @@ enum LocalCommand {
     /// On the console of a machine without a role: explain what to do, and offer to do it
     #[command(hide = true)]
     Prompt(prompt::Args),
-    /// Return this machine to its state before the first boot
-    Reset(reset::Args),
-    /// Show how long each phase of this boot took
-    Timeline(timeline::Args),
     /// Lead this machine's upgrades and rollbacks
     #[command(hide = true)]
     Supervise(crate::supervisor::Args),
@@ -157,6 +150,14 @@ enum RemoteCommand {
     Logs(logs::Args),
     /// Collect what is needed to find a fault, without secrets
     SupportBundle(support_bundle::Args),
+    /// Check whether a machine can be a node, and list every problem with its fix
+    Preflight(preflight::Args),
+    /// Show what a boot would change on a machine
+    Plan(plan::Args),
+    /// Show how long each phase of a machine's boot took
+    Timeline(timeline::Args),
+    /// Return a machine to its state before the first boot
+    Reset(reset::Args),
 }
 
 /// Returns whether a command, such as `token create`, can run on another machine, which `--node` names.
@@ -207,8 +208,14 @@ fn parse_arguments<T: Into<OsString> + Clone>(
                 format!("{flag} can't be used with {}, which acts on the machine that it runs on", path.join(" "));
             Err(definition.error(ErrorKind::ArgumentConflict, text))
         }
+        // A variable that was set long ago must not choose the machine to erase.
+        flag if path == ["reset"] && flag != Some("--node") && command_line.target.node().is_some() => {
+            let text = "KUBEBOOT_NODE is set, but reset does not use it. Name the machine with --node ADDR, or unset \
+                        the variable to reset this machine";
+            Err(definition.error(ErrorKind::ArgumentConflict, text))
+        }
         // The user may believe that these commands change the other node.
-        None if matches!(path[..], ["reset" | "init" | "join"]) && command_line.target.node().is_some() => {
+        None if matches!(path[..], ["init" | "join"]) && command_line.target.node().is_some() => {
             let text = format!(
                 "KUBEBOOT_NODE is set, but {} changes the machine that it runs on. Unset the variable",
                 path[0]
@@ -308,21 +315,21 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
         RemoteCommand::Admin(args) => admin::run(&args, target),
         RemoteCommand::Logs(args) => logs::run(&args, target),
         RemoteCommand::SupportBundle(args) => support_bundle::run(&args, target),
+        RemoteCommand::Preflight(args) => preflight::run(&args, target),
+        RemoteCommand::Plan(args) => plan::run(&args, target),
+        RemoteCommand::Timeline(args) => timeline::run(&args, target),
+        RemoteCommand::Reset(args) => reset::run(&args, target),
     }
 }
 
 fn run_local_command(command: LocalCommand) -> Exit {
     match command {
         LocalCommand::Boot(args) => boot::run(&args),
-        LocalCommand::Plan(args) => plan::run(&args),
         LocalCommand::Initrd(args) => initrd::run(&args),
         LocalCommand::Check(args) => check::run(&args),
-        LocalCommand::Preflight(args) => preflight::run(&args),
         LocalCommand::Init(args) => init::run(&args),
         LocalCommand::Join(args) => join::run(&args),
         LocalCommand::Prompt(args) => prompt::run(&args),
-        LocalCommand::Reset(args) => reset::run(&args),
-        LocalCommand::Timeline(args) => timeline::run(&args),
         LocalCommand::Supervise(args) => crate::supervisor::run(&args),
         LocalCommand::Render(args) => render::run(&args),
         LocalCommand::Probe(args) => probe::run(&args),
@@ -340,8 +347,6 @@ fn run_local_command(command: LocalCommand) -> Exit {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use crate::cli::*;
 
     #[test]
@@ -358,16 +363,6 @@ mod tests {
     }
 
     #[test]
-    fn operations_md_lists_every_subcommand_and_no_other() {
-        let text = include_str!("../../../../docs/operations.md");
-        let listed: BTreeSet<&str> =
-            text.lines().filter_map(|line| line.strip_prefix("| `kubeboot ")?.split('`').next()).collect();
-        let command = CommandLine::command();
-        let visible = command.get_subcommands().filter(|command| !command.is_hide_set());
-        assert_eq!(listed, visible.map(clap::Command::get_name).collect());
-    }
-
-    #[test]
     fn node_flag_works_in_any_position_for_remote_commands_only() {
         let parse = |arguments: &str| parse_arguments(arguments.split(' '));
         let fingerprint = "0f".repeat(16);
@@ -376,6 +371,7 @@ mod tests {
             "kubeboot status --node 10.0.0.10 --why",
             "kubeboot user create bob --node cp-1.example:7440 -o x --output json",
             "kubeboot user revoke bob --node 10.0.0.10 --output json",
+            "kubeboot --node 10.0.0.10 reset --yes",
             "kubeboot --node 10.0.0.10 logs -f kubelet",
             "kubeboot --node 10.0.0.10 members --output json",
             "kubeboot --node 10.0.0.10 node remove w-7 --drain-timeout 60",
@@ -393,7 +389,7 @@ mod tests {
             "kubeboot kubeconfig -o json",
             "kubeboot support-bundle",
             &format!("kubeboot --fingerprint {fingerprint} status"),
-            "kubeboot --node 10.0.0.10 reset --yes",
+            "kubeboot --node 10.0.0.10 reset --cancel --reboot",
             "kubeboot init --node 10.0.0.10",
             "kubeboot token generate --node 10.0.0.10",
         ] {
@@ -423,7 +419,7 @@ mod tests {
         for arguments in ["kubeboot --help", "kubeboot help status", "kubeboot token create -h"] {
             assert!(help(arguments).contains("KUBEBOOT_NODE"), "{arguments}");
         }
-        for arguments in ["kubeboot help init", "kubeboot reset --help", "kubeboot token inspect -h"] {
+        for arguments in ["kubeboot help init", "kubeboot join --help", "kubeboot token inspect -h"] {
             let help = help(arguments);
             assert!(!help.contains("--node") && !help.contains("another machine"), "{arguments}: {help}");
         }

@@ -68,7 +68,7 @@ enum NodeCommand {
         A control plane is removed only if the remaining ones keep their quorum. It knew the cluster's keys, and its\n\
         removal replaces none of them; the command explains what that means.\n\
         A machine that still runs keeps running its pods until it is switched off, or reset with:\n\
-        kubeboot reset\n\
+        kubeboot --node ADDRESS reset --reboot\n\
         A removal that is interrupted while pods move stops there. With --node, the later steps continue even if interrupted.\n\
         In both cases, run the command again to continue.")]
     Remove(RemoveArgs),

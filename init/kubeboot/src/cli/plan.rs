@@ -4,18 +4,21 @@ use model::console_text::ErrorReport;
 use model::exit::Exit;
 use model::plan::PlanStep;
 use model::{kubernetes, paths};
+use protocol::admin::inspection::Inspection;
 use serde_json::json;
 
 use crate::boot::{
     AddressWait, BootContext, BootReporter, CommandError, build_setup_error, check_role, load_effective_config,
 };
 use crate::cli::OutputFormat;
+use crate::cli::inspection::inspect_node;
 use crate::cli::output::{self, print_json, print_text};
+use crate::cli::target::Target;
 use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    kubeboot plan                          what would change on this machine\n  \
+    kubeboot --node 10.0.0.21 plan         what would change on that node\n  \
     kubeboot plan --output json | jq .     for programs\n\n\
     An empty plan means that the machine is as it should be. For a joining machine, the plan ends when it has joined: a\n\
     control plane's further steps depend on the keys that it receives. With --output json the output is always a JSON\n\
@@ -26,7 +29,10 @@ pub struct Args {
     output: OutputFormat,
 }
 
-pub fn run(args: &Args) -> Exit {
+pub fn run(args: &Args, target: &Target) -> Exit {
+    if target.node().is_some() {
+        return inspect_node(target, Inspection::Plan { json: args.output == OutputFormat::Json });
+    }
     output::finish_command("plan", args.output, print_plan(args.output))
 }
 

@@ -4,16 +4,19 @@
 use model::exit::Exit;
 use model::preflight;
 use model::settings::Role;
+use protocol::admin::inspection::Inspection;
 
 use crate::boot::{self, BootReporter, CommandError};
 use crate::cli::OutputFormat;
+use crate::cli::inspection::inspect_node;
 use crate::cli::output::{self, print_text};
+use crate::cli::target::Target;
 use crate::machine::facts::{self, LatencyProbe};
 use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    kubeboot preflight                          for the role in this machine's settings\n  \
+    kubeboot --node 10.0.0.21 preflight         for the role in that node's settings\n  \
     kubeboot preflight --role worker            could it be a worker?\n  \
     kubeboot preflight --output json | jq .     for programs\n\n\
     Exits with 3 if there is an error. With --output json the output is always a JSON document: {\"error\": …} if the settings\n\
@@ -27,7 +30,13 @@ pub struct Args {
     output: OutputFormat,
 }
 
-pub fn run(args: &Args) -> Exit {
+pub fn run(args: &Args, target: &Target) -> Exit {
+    if target.node().is_some() {
+        return inspect_node(
+            target,
+            Inspection::Preflight { role: args.role, json: args.output == OutputFormat::Json },
+        );
+    }
     output::finish_command("preflight", args.output, check_machine(args))
 }
 

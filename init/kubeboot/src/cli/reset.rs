@@ -1,72 +1,95 @@
-//! `kubeboot reset`: returns the machine to its state before the first boot.
+//! `kubeboot reset`: returns a machine to its state before the first boot.
 //!
 //! The command only writes a marker. The next boot removes the state (`boot::reset`).
 
+use std::io::{self, IsTerminal as _};
+
+use model::console_text::replace_control_characters;
 use model::exit::Exit;
 use model::paths;
-use serde_json::json;
+use protocol::admin::maintenance::{MaintenanceRequest, ResetAction, ResetTarget};
+use serde_json::{Value, json};
 
+use crate::admin::reset::apply_reset_action;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_json, print_text};
-use crate::machine::console::{self, Console};
+use crate::cli::output::{self, build_error, print_text};
+use crate::cli::target::Target;
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  kubeboot reset          asks first\n  kubeboot reset --yes    does not ask")]
+#[command(after_help = "Examples:\n  \
+    kubeboot --node 10.0.0.21 reset                   asks first; takes effect at the next start\n  \
+    kubeboot --node 10.0.0.21 reset --cancel          before that start\n  \
+    kubeboot --node 10.0.0.21 reset --yes --reboot    does not ask, and takes effect now\n\n\
+    If the cluster stays, remove the node first: kubeboot node remove NAME\n\
+    Only --node names another machine. KUBEBOOT_NODE alone is an error.")]
 pub struct Args {
     /// Don't ask for confirmation
     #[arg(long)]
     yes: bool,
+    /// Restart the machine now, without moving its pods
+    #[arg(long)]
+    reboot: bool,
+    /// Withdraw a reset that has not taken effect
+    #[arg(long, conflicts_with = "reboot")]
+    cancel: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t, requires_if("json", "yes"))]
     output: OutputFormat,
 }
 
-pub fn run(args: &Args) -> Exit {
-    output::finish_command("reset", args.output, request_reset(args).map(|()| Exit::Success))
+pub fn run(args: &Args, target: &Target) -> Exit {
+    output::finish_command("reset", args.output, request_reset(args, target).map(|()| Exit::Success))
 }
 
-fn request_reset(args: &Args) -> Result<(), CommandError> {
-    let root = SystemRoot::host();
-    let summary = "This machine will not be reset";
-    if !args.yes {
-        let confirmed = ask_for_confirmation(&root)
-            .map_err(|reason| build_error(Exit::BadInput, summary, reason, "kubeboot reset --yes"))?;
+fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
+    let node = target.node().map(|_| target.call::<ResetTarget>(MaintenanceRequest::ResetTarget {})).transpose()?;
+    let machine = node.as_ref().map_or("This machine".to_owned(), |node| {
+        let role = if node.control_plane { "control plane" } else { "worker" };
+        format!("The {role} {}", replace_control_characters(&node.name))
+    });
+    let command = target.node().map_or("kubeboot reset".to_owned(), |node| format!("kubeboot --node {node} reset"));
+    if !args.yes && !args.cancel {
+        let confirmed = ask_for_confirmation(&machine).map_err(|reason| {
+            build_error(Exit::BadInput, &format!("{machine} will not be reset"), reason, "add --yes.")
+        })?;
         if !confirmed {
             return print_text("Nothing was changed.\n");
         }
     }
-    let text = format!("requested at {} seconds since 1970\n", clock::unix_seconds());
-    files::write_atomic(&root.path(paths::RESET_REQUEST), text.as_bytes(), 0o600).map_err(|error| {
-        let reason = format!("can't write {}: {error}", paths::RESET_REQUEST);
-        build_error(Exit::Failure, summary, reason, "run it as root, and check /var.")
-    })?;
-    match args.output {
-        OutputFormat::Json => print_json(&json!({"reset": "at-next-start", "request": paths::RESET_REQUEST})),
-        OutputFormat::Text => print_text(&format!(
-            "This machine will be reset when it starts next. To restart it now: systemctl reboot\nTo cancel the reset \
-             before that, remove {}.\n",
-            paths::RESET_REQUEST
-        )),
+    let (action, state, text) = if args.cancel {
+        (ResetAction::Cancel, "cancelled", format!("{machine} will not be reset."))
+    } else if args.reboot {
+        (ResetAction::Reboot, "now", format!("{machine} restarts, and is reset."))
+    } else {
+        let choices = format!("To restart it now: {command} --reboot\nTo cancel the reset: {command} --cancel");
+        (ResetAction::Request, "at-next-start", format!("{machine} will be reset when it starts next.\n{choices}"))
+    };
+    match node {
+        // A DNS name may lead to another node this time, which then refuses.
+        Some(ResetTarget { name, .. }) => _ = target.call::<Value>(MaintenanceRequest::Reset { name, action })?,
+        None => apply_reset_action(&SystemRoot::host(), action)?,
     }
+    output::print_result(args.output, &json!({"reset": state, "request": paths::RESET_REQUEST}), &text)
 }
 
-fn ask_for_confirmation(root: &SystemRoot) -> Result<bool, String> {
-    if !console::is_interactive() {
+fn ask_for_confirmation(machine: &str) -> Result<bool, String> {
+    if !io::stdin().is_terminal() {
         return Err("expected a terminal to ask on, found none".to_owned());
     }
-    println!(
-        "This returns the machine to its state before the first boot. The next start removes the cluster's keys and\n\
-         identity, the data of etcd, the kubelet and containerd, staged releases, and the machine ID.\n\
+    eprint!(
+        "{machine} will return to its state before the first boot.\n\
+         The next start removes the cluster's keys and identity, the data of etcd, the kubelet and containerd, staged\n\
+         releases, and the machine ID.\n\
          On the only control plane, this destroys the cluster. If there are other control planes, first remove this node\n\
          on one of them, or etcd counts its member as lost: kubeboot node remove NAME\n\
-         A reset can't be undone."
+         A reset can't be undone.\n\
+         Type reset to continue: "
     );
-    match Console::open(root).ask("Type reset to continue: ") {
-        Ok(Some(answer)) => Ok(answer.trim() == "reset"),
-        Ok(None) => Err("expected an answer, found the end of the input".to_owned()),
-        Err(error) => Err(format!("can't ask: {error}")),
+    match io::stdin().lines().next() {
+        Some(Ok(answer)) => Ok(answer.trim() == "reset"),
+        Some(Err(error)) => Err(format!("can't ask: {error}")),
+        None => Err("expected an answer, found the end of the input".to_owned()),
     }
 }

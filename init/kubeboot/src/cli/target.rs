@@ -9,6 +9,7 @@ use model::newer_data::{ReadError, parse_json};
 use model::paths;
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
+use protocol::admin::exchange::explain_older_node;
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::{AbortError, AdminRequest, RequestError};
@@ -182,7 +183,7 @@ impl Target {
 fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandError> {
     let summary = "The cluster can't be administered from here";
     let failed = |reason: String, fix: &str| build_error(Exit::Failure, summary, reason, fix);
-    let fix = "run it on a control plane, as root; or name one with --node.";
+    let fix = "name a control plane with --node, or run it as root on one.";
     let root = SystemRoot::host();
     // Without root, the file can't be read, and whether it exists is not known.
     if matches!(files::read_optional(&root.path(paths::PINNED_SETTINGS)), Ok(None)) {
@@ -236,7 +237,7 @@ impl Connection {
         };
         match result {
             Ok(code) => Ok(Exit::from_code(code)),
-            Err(AbortError::Failed(error)) => Err(error.into()),
+            Err(AbortError::Failed(error)) => Err(explain_older_node(request, error).into()),
             Err(AbortError::OutputClosed) => Err(RequestError::new(
                 Exit::Failure,
                 request.failure_summary(),

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use clap::ValueEnum;
 use model::exit::Exit;
 use model::paths;
-use model::timeline::{self, Span, SystemdTimes, UnitTimes};
+use model::timeline::{self, Span, SystemdTimes, TimelineFormat, UnitTimes};
+use protocol::admin::inspection::Inspection;
 
 use crate::cli::OutputFormat;
+use crate::cli::inspection::inspect_node;
 use crate::cli::output::{self, build_error};
+use crate::cli::target::Target;
 use crate::node;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -34,24 +36,17 @@ const BOOT_UNITS: [&str; 15] = [
 ];
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  kubeboot timeline\n  kubeboot timeline --output svg > boot.svg")]
+#[command(after_help = "Examples:\n  kubeboot --node 10.0.0.21 timeline\n  kubeboot timeline --output svg > boot.svg")]
 pub struct Args {
     /// Output format
     #[arg(long, short, value_enum, default_value_t = TimelineFormat::Table)]
     output: TimelineFormat,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum TimelineFormat {
-    /// For a terminal
-    Table,
-    /// For programs
-    Json,
-    /// An image of the timeline
-    Svg,
-}
-
-pub fn run(args: &Args) -> Exit {
+pub fn run(args: &Args, target: &Target) -> Exit {
+    if target.node().is_some() {
+        return inspect_node(target, Inspection::Timeline { format: args.output });
+    }
     let root = SystemRoot::host();
     match gather_spans(&root) {
         Ok(spans) => {
@@ -60,7 +55,7 @@ pub fn run(args: &Args) -> Exit {
         }
         Err(error) => {
             let output = if args.output == TimelineFormat::Json { OutputFormat::Json } else { OutputFormat::Text };
-            let fix = "run it as root on a machine that kubeboot started.";
+            let fix = "name a node with --node, or run it as root on one.";
             let error = build_error(Exit::Failure, "The timeline of this boot can't be shown", error, fix);
             output::finish_command("timeline", output, Err(error))
         }

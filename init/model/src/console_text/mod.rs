@@ -110,10 +110,7 @@ pub fn format_warning(warning: &SettingWarning, colors: ColorMode) -> String {
 
 /// Formats a line about a setting whose change is ignored, because the first boot pinned its value.
 pub fn format_ignored_setting(difference: &SettingDifference, colors: ColorMode) -> String {
-    format_note(
-        &format!("{difference}. To apply it, start over: kubeboot reset, or the parameter kubeboot.reset"),
-        colors,
-    )
+    format_note(&format!("{difference}. To apply it, start over: kubeboot --node ADDRESS reset"), colors)
 }
 
 /// Formats a line that needs attention.

@@ -25,8 +25,9 @@ fn find_removed_role(steps: &[RemovalStep]) -> NodeRole {
 
 /// Returns the text that the user sees after the removal.
 pub fn format_follow_up(name: &str, steps: &[RemovalStep]) -> String {
-    let removed =
-        format!("\n{name} is removed. If the machine still runs, switch it off or reset it: kubeboot reset\n");
+    let removed = format!(
+        "\n{name} is removed. If the machine still runs, switch it off, or: kubeboot --node ADDRESS reset --reboot\n"
+    );
     if find_removed_role(steps) == NodeRole::Worker {
         return format!(
             "{removed}\n\

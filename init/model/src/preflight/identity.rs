@@ -7,7 +7,7 @@ use crate::settings::{Role, normalize_node_name, quote_input};
 
 pub(super) fn check_active_release(context: &CheckContext) -> CheckOutcome {
     check_if_known(&context.facts.release_mount, |mount| {
-        let see_reason = "see why on the console or with: journalctl -u kubeboot-slot";
+        let see_reason = "see why on the console, in the lines of kubeboot-slot";
         let Some(fs_type) = &mount.fs_type else {
             return error(format!("no release is mounted at {}", paths::RELEASE_MOUNT), see_reason).into();
         };
@@ -47,7 +47,8 @@ pub(super) fn check_machine_id(context: &CheckContext) -> CheckOutcome {
     check_if_known(&facts.machine_id, |id| {
         let mut findings: Vec<Finding> = Vec::new();
         if let Some(problem) = id.problem() {
-            let fix = "delete /var/lib/kubeboot/machine-id (kubeboot reset) and restart the machine, which generates a new one";
+            let fix =
+                "reset the machine (kubeboot reset) or write the image to its disk again, which generates a new one";
             findings.push(error(format!("the machine-id {problem}"), fix));
         }
         if facts.dmi.has_shared_uuid() {

@@ -130,7 +130,7 @@ fn report_wrong_ip_family(ipv4: bool) -> Finding {
 
 fn suggest_address_fix(problem: &NodeAddressError, family: &str) -> String {
     match problem {
-        NodeAddressError::NetworkUnknown(_) => "see the journal of systemd-networkd".to_owned(),
+        NodeAddressError::NetworkUnknown(_) => "check the network card, and restart the machine".to_owned(),
         NodeAddressError::NoDefaultRoute | NodeAddressError::NoAddress(_) => format!(
             "connect a network with DHCP, give an {family} address by ip= on the kernel command line, or choose one with node.ip="
         ),
@@ -225,7 +225,10 @@ fn report_port_in_use(socket: &ListeningSocket, service: &str) -> Finding {
             problem(&format!("{} (PID {}, {})", owner.name, owner.pid, owner.program)),
             format!("stop {}, or have it listen on another port", owner.name),
         ),
-        None => error(problem("a process that can't be seen"), "find it as root with: ss -tlnp"),
+        None => error(
+            problem("a process that can't be seen"),
+            "stop the pod that uses this port of the host, or restart the machine",
+        ),
     }
 }
 

@@ -12,6 +12,18 @@ pub use spans::{Span, SpanGroup, SystemdTimes, UnitTimes, build_spans};
 pub use svg::render_svg;
 pub use table::render_table;
 
+/// The forms in which a timeline is rendered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum TimelineFormat {
+    /// For a terminal
+    Table,
+    /// For programs
+    Json,
+    /// An image of the timeline
+    Svg,
+}
+
 /// An event of this boot and its time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BootEvent {

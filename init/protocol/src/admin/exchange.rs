@@ -10,6 +10,8 @@ use crate::admin::request::AdminRequest;
 
 /// Most bytes that a node may ask for at once: more than the tail of the largest release.
 const MAX_FETCH_LENGTH: u64 = 8 << 20;
+/// Every release answers a request that it does not know with this summary.
+const UNREADABLE_REQUEST: &str = "The node can't read the request";
 
 /// Why the answer to a request can't be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -128,7 +130,7 @@ impl ClientExchange {
 /// allowed.
 pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, RequestError> {
     let unreadable = |reason: String| {
-        RequestError::new(Exit::BadInput, "The node can't read the request", reason, "use the kubeboot of its release.")
+        RequestError::new(Exit::BadInput, UNREADABLE_REQUEST, reason, "use the kubeboot of its release.")
     };
     let body = match Frame::decode(bytes) {
         Ok(Frame::Request(body)) => body,
@@ -138,6 +140,24 @@ pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, RequestError> {
     let request = AdminRequest::from_json(&body).map_err(unreadable)?;
     request.validate()?;
     Ok(request)
+}
+
+/// Rewrites the error of a node that is older than a request. The node's own advice, to use the client of its release,
+/// does not help if that client lacks the command.
+pub fn explain_older_node(request: &AdminRequest, error: RequestError) -> RequestError {
+    let (command, other_way) = match request {
+        _ if error.what != UNREADABLE_REQUEST => return error,
+        AdminRequest::Inspect(inspection) => {
+            (inspection.command_name(), "look into its support bundle (kubeboot support-bundle)")
+        }
+        AdminRequest::Maintenance(MaintenanceRequest::ResetTarget {} | MaintenanceRequest::Reset { .. }) => {
+            ("reset", "reset it with kubeboot.reset=CLUSTER-ID on its kernel command line")
+        }
+        _ => return error,
+    };
+    let reason = format!("the node's release is too old for {command} with --node");
+    let fix = format!("upgrade the node (kubeboot upgrade), or {other_way}.");
+    RequestError::new(Exit::BadInput, request.failure_summary(), reason, &fix)
 }
 
 /// Splits an answer into frames.

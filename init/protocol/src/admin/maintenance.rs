@@ -1,4 +1,4 @@
-//! The admin requests that upgrade, restart or back up the machine that receives them, or upgrade its cluster.
+//! The admin requests that upgrade, restart, reset or back up the machine that receives them, or upgrade its cluster.
 
 use model::certificates::UnixSeconds;
 use model::cluster_upgrade::commands::UpgradeCommand;
@@ -54,6 +54,29 @@ pub enum MaintenanceRequest {
     },
     /// Answer: a tar archive, encrypted with age.
     Backup {},
+    /// Says which machine a reset would erase. Answer: [`ResetTarget`].
+    ResetTarget {},
+    /// Only the node with this name accepts it. Answer: `{}`.
+    Reset { name: String, action: ResetAction },
+}
+
+/// The node that an admin is asked about before a reset.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ResetTarget {
+    pub name: String,
+    pub control_plane: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ResetAction {
+    /// The machine is reset when it starts next.
+    Request,
+    /// The same, and the machine restarts now.
+    Reboot,
+    /// Withdraws the request.
+    Cancel,
 }
 
 /// What happens to a node after its pods have moved.
@@ -88,6 +111,8 @@ impl MaintenanceRequest {
             | Self::Rollback { .. }
             | Self::ReleaseList {}
             | Self::ReleaseVerify {}
+            | Self::ResetTarget {}
+            | Self::Reset { .. }
             | Self::Node { .. } => true,
             Self::SteerUpgrade { .. }
             | Self::EtcdSnapshot {}
@@ -135,6 +160,12 @@ impl MaintenanceRequest {
             Self::EtcdList {} => "etcd list".to_owned(),
             Self::EtcdRestore { snapshot, .. } => format!("etcd restore {snapshot}"),
             Self::Backup {} => "backup".to_owned(),
+            Self::ResetTarget {} => "reset-target".to_owned(),
+            Self::Reset { action, .. } => String::from(match action {
+                ResetAction::Request => "reset",
+                ResetAction::Reboot => "reset --reboot",
+                ResetAction::Cancel => "reset --cancel",
+            }),
         }
     }
 
@@ -153,6 +184,9 @@ impl MaintenanceRequest {
             Self::EtcdList {} => "The snapshots can't be listed",
             Self::EtcdRestore { .. } => "No snapshot was restored",
             Self::Backup {} => "No backup was created",
+            Self::ResetTarget {} => "No reset was requested or cancelled",
+            Self::Reset { action: ResetAction::Cancel, .. } => "The reset was not cancelled",
+            Self::Reset { .. } => "The machine was not reset",
         }
     }
 
@@ -174,7 +208,7 @@ impl MaintenanceRequest {
             Self::Upgrade { options: UpgradeOptions { lease: Some(_), .. }, .. } => {
                 Err(("only the cluster grants an upgrade lease".to_owned(), "add --cluster."))
             }
-            Self::Node { name, .. } if find_rfc1123_problem(name).is_some() => {
+            Self::Node { name, .. } | Self::Reset { name, .. } if find_rfc1123_problem(name).is_some() => {
                 Err(("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"))
             }
             Self::EtcdRestore { snapshot, .. } if parse_snapshot_number(snapshot).is_none() => Err((

@@ -12,6 +12,7 @@
 
 pub mod exchange;
 pub mod frame;
+pub mod inspection;
 pub mod key_line;
 pub mod known_clusters;
 pub mod maintenance;

@@ -12,6 +12,7 @@ use model::token::NodeRole;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::frame::RequestError;
+use crate::admin::inspection::Inspection;
 use crate::admin::key_line::{AdminKeyLine, MAX_LINE_LENGTH};
 use crate::admin::maintenance::MaintenanceRequest;
 use crate::admin::{ADMIN_REQUEST_TIMEOUT, user};
@@ -149,7 +150,9 @@ pub enum AdminRequest {
     /// Lists the addresses of the control planes. A client sends this to a worker instead of a request that workers
     /// don't serve, so the worker learns nothing of that request.
     ControlPlanes {},
-    /// Upgrades, restarts or backs up the machine.
+    /// Runs `preflight`, `plan` or `timeline` on the node. Answer: [`crate::admin::inspection::InspectionOutput`].
+    Inspect(Inspection),
+    /// Upgrades, restarts, resets or backs up the machine.
     Maintenance(MaintenanceRequest),
 }
 
@@ -162,6 +165,7 @@ impl AdminRequest {
             | AdminRequest::Logs { .. }
             | AdminRequest::SupportBundle {}
             | AdminRequest::Members {}
+            | AdminRequest::Inspect(_)
             | AdminRequest::ControlPlanes {} => true,
             AdminRequest::Kubeconfig { .. }
             | AdminRequest::TokenCreate { .. }
@@ -213,6 +217,7 @@ impl AdminRequest {
                 add(flag("--follow", *follow));
                 add(&format_option("--lines", &lines.to_string(), &DEFAULT_LOG_LINES.to_string()));
             }
+            AdminRequest::Inspect(inspection) => add(&inspection.list_arguments().join(" ")),
             AdminRequest::SupportBundle {} => add("support-bundle"),
             AdminRequest::TokenCreate { role, ttl, uses, key: _ } => {
                 add("token create");
@@ -371,6 +376,7 @@ impl AdminRequest {
             AdminRequest::Status { .. }
             | AdminRequest::Members {}
             | AdminRequest::ControlPlanes {}
+            | AdminRequest::Inspect(_)
             | AdminRequest::SupportBundle {}
             | AdminRequest::TokenList {}
             | AdminRequest::AdminList {}
@@ -399,6 +405,7 @@ impl AdminRequest {
             AdminRequest::NodeRemove { .. } => "The node was not removed",
             AdminRequest::NodeFreeName { .. } => "The name was not freed",
             AdminRequest::ControlPlanes {} => "The control planes can't be shown",
+            AdminRequest::Inspect(inspection) => inspection.failure_summary(),
             AdminRequest::Maintenance(request) => request.failure_summary(),
         }
     }
@@ -431,7 +438,7 @@ impl std::fmt::Display for AdminRequest {
             AdminRequest::NodeRemove { name, drain_timeout: Some(_) } => format!("node remove {name}"),
             AdminRequest::NodeRemove { name, drain_timeout: None } => format!("node remove {name} without drain"),
             AdminRequest::ControlPlanes {} => "control-planes".to_owned(),
-            AdminRequest::Maintenance(request) => request.command_line(),
+            AdminRequest::Inspect(_) | AdminRequest::Maintenance(_) => self.command_line(),
         };
         f.write_str(replace_control_characters(&text).trim_end())
     }

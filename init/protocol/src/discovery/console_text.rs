@@ -23,7 +23,7 @@ pub(crate) fn explain_several_clusters(clusters: &[String]) -> (Vec<String>, Vec
     reasons.extend(clusters.iter().map(|cluster| format!("cluster {cluster}")));
     let fixes = vec![
         "name a control plane of the cluster to join: kubeboot.join=HOST",
-        "and reset every machine of the other cluster: kubeboot reset",
+        "and reset every machine of the other cluster: kubeboot --node ADDRESS reset",
     ];
     (reasons, fixes)
 }
@@ -37,7 +37,7 @@ pub fn report_existing_cluster(discovered: &DiscoveredControlPlanes) -> ErrorRep
         fix: vec![
             "to add this machine to it: kubeboot.role=control-plane, with a token of that kind (kb1c-…)".to_owned(),
             "to bootstrap another cluster: a new seed, from kubeboot token generate".to_owned(),
-            "to replace the existing cluster: first reset all its machines (kubeboot reset)".to_owned(),
+            "to replace the existing cluster: first reset all its machines (kubeboot --node ADDRESS reset)".to_owned(),
         ],
     }
 }
@@ -46,7 +46,8 @@ pub fn report_existing_cluster(discovered: &DiscoveredControlPlanes) -> ErrorRep
 pub(super) fn describe_duplicate(own: &ClusterId, others: &DiscoveredControlPlanes) -> String {
     format!(
         "two clusters were bootstrapped from one seed: this one, {}, and {}. Machines that join with a token of the \
-         seed may join either. Fix: decide which one stays, and reset every machine of the other (kubeboot reset)",
+         seed may join either. Fix: decide which one stays, and reset every machine of the other \
+         (kubeboot --node ADDRESS reset)",
         encode_hex(own),
         others.descriptions().join(", and ")
     )

@@ -234,7 +234,7 @@ fn explain_rejection(
                 "the control plane at {} rejects this machine's request as invalid; its log says why",
                 context.server
             ),
-            &["compare the releases of both; read the journal of kubeboot-agent there"],
+            &["compare the releases of both; see its log: kubeboot --node ADDRESS logs kubeboot-agent"],
         ),
         Rejection::Busy => explain(
             format!("the control plane at {} is busy, or is just starting", context.server),
@@ -422,7 +422,7 @@ fn explain_protocol_error(error: &HandshakeError, context: &HandshakeContext<'_>
         }
         HandshakeError::InvalidGrant(reason) => explain(
             format!("the control plane at {server} sent a grant that this machine can't use: {reason}"),
-            &["compare the clocks and the releases of both; read the journal of kubeboot-agent there"],
+            &["compare the clocks and the releases of both; see its log: kubeboot --node ADDRESS logs kubeboot-agent"],
         ),
         HandshakeError::InvalidOwnMessage(error) => explain(
             format!("this machine can't send its request: {error}"),

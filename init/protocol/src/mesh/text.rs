@@ -73,9 +73,11 @@ pub fn build_members_error(error: &MembersError) -> ErrorReport {
         MembersError::NotRoot => ("only root may ask the agent".to_owned(), "run it as root."),
         MembersError::AgentNotReady => (
             "the agent does not run, or has not started the mesh yet".to_owned(),
-            "check the agent: systemctl status kubeboot-agent, journalctl -u kubeboot-agent.",
+            "check the agent: kubeboot --node ADDRESS logs kubeboot-agent",
         ),
-        MembersError::Failed(message) => (message.clone(), "check the agent: journalctl -u kubeboot-agent."),
+        MembersError::Failed(message) => {
+            (message.clone(), "check the agent: kubeboot --node ADDRESS logs kubeboot-agent")
+        }
     };
     ErrorReport {
         summary: "The members of the mesh can't be shown".to_owned(),

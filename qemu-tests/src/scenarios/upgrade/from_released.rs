@@ -12,6 +12,7 @@ use crate::machine::network::TestNetwork;
 use crate::machine::{Machine, MachineSpec};
 use crate::released::{RELEASED_COMMIT, has_released_commit};
 use crate::scenario::{READY_TIMEOUT, TestEnvironment, await_configured, check_contains};
+use crate::scenarios::inspection::check_inspections;
 use crate::scenarios::join::{FOUNDER, build_joining_spec};
 use crate::scenarios::upgrade::backup::{attach_backup, create_backup, create_secret};
 use crate::scenarios::upgrade::cluster::{UpgradeCluster, await_healthy, check_order};
@@ -62,8 +63,12 @@ pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment) -> Result<()
     check_old_data(cluster, &data, Version::New).context("after the upgrade")?;
 
     cluster.client.program.clone_from(&new);
+    (0..2).try_for_each(|index| check_inspections(&cluster.client, index, &cluster.key))?;
     let output = cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["is rolled back"])?;
     check_order(&output, &[(&[WORKER, FOUNDER], "roll-back")])?;
+    if has_released_commit() {
+        cluster.run_on_founder(&["plan"], 2, &["too old for plan"])?;
+    }
     cluster.client.program.clone_from(&old);
     check_running_kubeboot(cluster, &old)?;
     check_old_data(cluster, &data, Version::Old).context("after the rollback")

@@ -1,6 +1,7 @@
 //! Tests the real server on loopback with the real client and with attackers. The cluster's objects are in memory.
 
 mod attacks;
+mod machine;
 mod nodes;
 mod real;
 mod requests;
@@ -194,6 +195,7 @@ fn fake_programs() -> Programs {
     Programs {
         kubeboot: "echo".into(),
         journalctl: vec!["echo".to_owned()],
+        systemd_run: "echo",
         is_unit_unknown: |unit| unit == "kubelett",
         keepalive_interval: Duration::from_millis(20),
     }

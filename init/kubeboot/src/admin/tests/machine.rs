@@ -1,0 +1,79 @@
+//! Inspections and resets of the machine that answers.
+
+use model::settings::Role;
+use model::timeline::TimelineFormat;
+use protocol::admin::exchange::{explain_older_node, parse_request};
+use protocol::admin::frame::Frame;
+use protocol::admin::inspection::{Inspection, InspectionOutput};
+use protocol::admin::maintenance::{MaintenanceRequest, ResetAction, ResetTarget};
+
+use crate::admin::reset::apply_reset_action;
+use crate::admin::tests::*;
+use crate::release::sample::TestMachine;
+use crate::sys::files::power_cut::record_power_cuts;
+
+const PLAN: AdminRequest = AdminRequest::Inspect(Inspection::Plan { json: true });
+const RESET_TARGET: AdminRequest = AdminRequest::Maintenance(MaintenanceRequest::ResetTarget {});
+
+#[test]
+fn inspections_run_as_valid_commands_without_the_api() {
+    let cluster = TestCluster::new();
+    cluster.add_admin(BOB, "bob");
+    *cluster.config_maps.is_down.lock().unwrap() = true;
+    for (inspection, expected) in [
+        (Inspection::Preflight { role: Some(Role::ControlPlane), json: false }, "preflight --role=control-plane"),
+        (Inspection::Plan { json: true }, "plan --output=json"),
+        (Inspection::Timeline { format: TimelineFormat::Svg }, "timeline --output=svg"),
+    ] {
+        let output: InspectionOutput = cluster.request_json(BOB, &AdminRequest::Inspect(inspection));
+        assert!(output.stdout.ends_with(&format!(" echo {expected}\n")), "{output:?}");
+        crate::cli::build_command().try_get_matches_from(format!("kubeboot {expected}").split(' ')).unwrap();
+    }
+}
+
+#[test]
+fn inspection_without_output_is_an_error() {
+    let cluster = TestCluster::with_programs(Programs { systemd_run: "false", ..fake_programs() });
+    assert!(cluster.request(ADA, &PLAN).unwrap_err().why[0].contains("without an answer"));
+}
+
+#[test]
+fn reset_needs_an_admin_and_the_name_of_the_node() {
+    let cluster = TestCluster::new();
+    let marker = cluster.control_plane.admin.machine.root.path(paths::RESET_REQUEST);
+    let ResetTarget { name, control_plane } = cluster.request_json(ADA, &RESET_TARGET);
+    let send = |person, name: &str, action| {
+        let request = AdminRequest::Maintenance(MaintenanceRequest::Reset { name: name.to_owned(), action });
+        (cluster.request(person, &request).map_or_else(|error| error.exit, |(_, exit)| exit), marker.exists())
+    };
+    assert!(control_plane);
+    assert_eq!(send(CARL, &name, ResetAction::Request), (7, false));
+    assert_eq!(send(ADA, "another", ResetAction::Request), (7, false));
+    assert_eq!(send(ADA, &name, ResetAction::Cancel), (0, false));
+    assert_eq!(send(ADA, &name, ResetAction::Request), (0, true));
+    assert_eq!(send(ADA, &name, ResetAction::Cancel), (0, false));
+}
+
+#[test]
+fn cancelled_reset_stays_cancelled_after_a_power_cut() {
+    let machine = TestMachine::create();
+    let disk = machine.root.path("/var");
+    apply_reset_action(&machine.root, ResetAction::Request).unwrap();
+    let cuts = record_power_cuts(&disk, || apply_reset_action(&machine.root, ResetAction::Cancel).unwrap());
+    assert!(cuts.iter().any(|cut| cut.action_done));
+    for cut in cuts.iter().filter(|cut| cut.action_done) {
+        cut.apply(&disk);
+        assert!(!machine.root.path(paths::RESET_REQUEST).exists(), "{}", cut.description);
+    }
+}
+
+#[test]
+fn older_node_is_named_with_another_way() {
+    let unknown = parse_request(&Frame::Request(br#"{"request": "new"}"#.to_vec()).encode().unwrap()).unwrap_err();
+    for (request, other_way) in [(PLAN, "support-bundle"), (RESET_TARGET, "kubeboot.reset=")] {
+        let text = explain_older_node(&request, unknown.clone()).to_report().to_line();
+        assert!(text.contains("too old") && text.contains(other_way), "{text}");
+        let other = RequestError { what: "Another error".to_owned(), ..unknown.clone() };
+        assert_eq!(explain_older_node(&request, other.clone()), other);
+    }
+}

@@ -1,0 +1,62 @@
+//! The commands that examine a machine and change nothing. A node runs them for an admin.
+
+use model::settings::Role;
+use model::timeline::TimelineFormat;
+use serde::{Deserialize, Serialize};
+
+/// The body of [`AdminRequest::Inspect`](crate::admin::AdminRequest::Inspect). It has no free text, because it becomes
+/// the arguments of a program that runs as root.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Inspection {
+    Preflight { role: Option<Role>, json: bool },
+    Plan { json: bool },
+    Timeline { format: TimelineFormat },
+}
+
+/// What the command printed on the node, and its exit code.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectionOutput {
+    pub stdout: String,
+    pub stderr: String,
+    pub exit: u8,
+}
+
+impl Inspection {
+    pub fn command_name(self) -> &'static str {
+        match self {
+            Self::Preflight { .. } => "preflight",
+            Self::Plan { .. } => "plan",
+            Self::Timeline { .. } => "timeline",
+        }
+    }
+
+    pub fn prints_json(self) -> bool {
+        match self {
+            Self::Preflight { json, .. } | Self::Plan { json } => json,
+            Self::Timeline { format } => format == TimelineFormat::Json,
+        }
+    }
+
+    /// Lists the arguments of `kubeboot`.
+    pub fn list_arguments(self) -> Vec<&'static str> {
+        let option = match self {
+            Self::Preflight { role, .. } => role.map(|role| match role {
+                Role::Init => "--role=init",
+                Role::ControlPlane => "--role=control-plane",
+                Role::Worker => "--role=worker",
+            }),
+            Self::Plan { .. } => None,
+            Self::Timeline { format } => (format == TimelineFormat::Svg).then_some("--output=svg"),
+        };
+        [self.command_name()].into_iter().chain(option).chain(self.prints_json().then_some("--output=json")).collect()
+    }
+
+    pub fn failure_summary(self) -> &'static str {
+        match self {
+            Self::Preflight { .. } => "The machine was not checked",
+            Self::Plan { .. } => "The plan can't be shown",
+            Self::Timeline { .. } => "The timeline of this boot can't be shown",
+        }
+    }
+}
