@@ -18,6 +18,7 @@ use crate::transcript::take_last_lines;
 
 mod dependencies;
 mod linters;
+mod registries;
 mod unit_files;
 
 /// What the options of a run mean for its checks.
@@ -90,6 +91,11 @@ pub const CHECKS: &[Check] = &[
         name: "Machines join a cluster with a real etcd and API server",
         needs_release_programs: true,
         ..new_unit_test_check("", |_| run_join_tests())
+    },
+    Check {
+        name: "containerd and upgrades reach a real registry, with mirrors, passwords and a proxy",
+        needs_release_programs: true,
+        ..new_unit_test_check("", |_| registries::run_registry_tests())
     },
     Check {
         name: "A rollout of 500 nodes keeps its order, its leases and its load on a real API server",

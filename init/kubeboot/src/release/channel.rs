@@ -5,7 +5,7 @@ use model::release::manifest::Digest;
 use model::release::{ReleaseVersion, TargetVersion};
 use model::settings::Settings;
 
-use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
+use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload};
 use crate::release::{releases, slot_table};
 use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
@@ -21,8 +21,8 @@ pub struct ReleaseChannel {
 impl ReleaseChannel {
     pub fn fetch(root: &SystemRoot, settings: &Settings, url: &str) -> Result<Self, HostError> {
         let fetch_file = |name: &str| {
-            let download = ReleaseDownload::new(root, settings, &format!("{url}/{name}"), RANGE_TIMEOUT)?;
-            fetch_document(download.build_request(download.url.clone())).context(format!("can't read {url}/{name}"))
+            let mut download = ReleaseDownload::new(root, settings, &format!("{url}/{name}"), RANGE_TIMEOUT)?;
+            download.client.fetch_document(&download.url, "*/*").context(format!("can't read {url}/{name}"))
         };
         let (bytes, signature) = (fetch_file(INDEX_FILE)?, fetch_file(INDEX_SIGNATURE_FILE)?);
         let (keys, revoked) = (releases::load_release_keys(root)?, slot_table::read_slots(root)?.revoked_keys);

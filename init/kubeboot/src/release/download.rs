@@ -2,14 +2,15 @@
 //! trustworthy, not its server, so plain HTTP and redirects are allowed.
 
 use std::io::{self, ErrorKind, Read as _};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use model::release::channel::MAX_INDEX_LENGTH;
 use model::settings::Settings;
-use reqwest::blocking::{Client, RequestBuilder, Response};
-use reqwest::{NoProxy, Proxy, StatusCode, Url, header};
+use reqwest::blocking::Response;
+use reqwest::{StatusCode, Url, header};
 
 use crate::release::staging::RangeReader;
+use crate::release::web_client::{WebClient, build_status_error};
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{http, wait};
@@ -20,64 +21,73 @@ const MAX_ATTEMPTS: u32 = 6;
 
 /// A release on a web server.
 pub struct ReleaseDownload {
-    pub(super) client: Client,
+    pub(super) client: WebClient,
     pub(super) url: Url,
-    /// What a registry wants to see.
-    pub(super) bearer_token: Option<String>,
     range_timeout: Duration,
-    /// The open response of a server that ignores ranges, and the offset of its next byte in the file.
-    stream: Option<(Response, u64)>,
+    /// The open response, and the part of the file that it has yet to deliver.
+    stream: Option<(Response, Range<u64>)>,
+    /// See [`RangeReader::expect_reads_until`].
+    expected_end: u64,
 }
 
 impl ReleaseDownload {
     /// Uses the machine's proxies, and its extra certificate authorities beside those of the system.
     pub fn new(root: &SystemRoot, settings: &Settings, url: &str, range_timeout: Duration) -> Result<Self, HostError> {
         let url = Url::parse(url).map_err(HostError::unexpected).context("the URL is not valid")?;
-        let roots = http::load_authorities(root, settings.registry.extra_cas.join("\n").as_bytes())?;
-        let mut client = http::configure_client(http::configure_tls(roots).with_no_client_auth())
-            .redirect(reqwest::redirect::Policy::limited(5))
-            .referer(false)
-            .timeout(range_timeout / 4);
-        let egress = &settings.egress;
-        let proxies = [egress.http_proxy.as_deref().map(Proxy::http), egress.https_proxy.as_deref().map(Proxy::https)];
-        for proxy in proxies.into_iter().flatten() {
-            let proxy = proxy.map_err(http::extract_cause).context("the proxy's URL is not valid")?;
-            client = client.proxy(proxy.no_proxy(NoProxy::from_string(&egress.no_proxy.join(","))));
-        }
-        Ok(ReleaseDownload {
-            client: client.build().map_err(http::extract_cause)?,
-            url,
-            bearer_token: None,
-            range_timeout,
-            stream: None,
-        })
+        let client = WebClient::new(root, settings, range_timeout / 4)?;
+        Ok(ReleaseDownload { client, url, range_timeout, stream: None, expected_end: 0 })
     }
 
-    pub(super) fn build_request(&self, url: Url) -> RequestBuilder {
-        self.bearer_token.iter().fold(self.client.get(url), RequestBuilder::bearer_auth)
-    }
-
-    /// Asks for the bytes from `offset` to `end`. A server without ranges sends the whole file.
-    fn request_range(&self, offset: u64, end: u64) -> io::Result<(Response, u64)> {
-        let request = self.build_request(self.url.clone()).header(header::RANGE, format!("bytes={offset}-{}", end - 1));
-        let response = request.send().map_err(http::extract_cause)?;
+    /// Asks for a part of the file. A server without ranges sends all of it.
+    fn request_range(&mut self, range: Range<u64>, deadline: Instant) -> io::Result<(Response, Range<u64>)> {
+        let bytes = format!("bytes={}-{}", range.start, range.end - 1);
+        let response =
+            self.client.send_request(&self.url, deadline, |request| request.header(header::RANGE, &bytes))?;
         match response.status() {
-            StatusCode::PARTIAL_CONTENT => Ok((response, offset)),
-            StatusCode::OK => Ok((response, 0)),
-            status => Err(io::Error::other(format!("expected status 200 or 206, found {status}"))),
+            StatusCode::PARTIAL_CONTENT => Ok((response, range)),
+            StatusCode::OK => Ok((response, 0..u64::MAX)),
+            status => Err(build_status_error("200 or 206", status)),
+        }
+    }
+
+    /// Repeats an attempt until it succeeds, fails with one of `final_errors`, or `limit` has passed.
+    fn retry<T>(
+        &mut self,
+        limit: Duration,
+        final_errors: &[ErrorKind],
+        mut attempt: impl FnMut(&mut Self, Instant) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let (deadline, mut attempts) = (Instant::now() + limit, 0);
+        let mut backoff = wait::Backoff::new(self.range_timeout / 400, self.range_timeout / 10);
+        loop {
+            attempts += 1;
+            match attempt(self, deadline) {
+                Err(error)
+                    if attempts < MAX_ATTEMPTS
+                        && Instant::now() < deadline
+                        && !final_errors.contains(&error.kind()) =>
+                {
+                    backoff.pause()
+                }
+                result => return result.map_err(|error| self.name_server(&error)),
+            }
         }
     }
 
     /// Fills `buffer` from `*filled` on, over one connection.
     fn receive(&mut self, offset: u64, buffer: &mut [u8], filled: &mut usize, deadline: Instant) -> io::Result<()> {
-        let start = offset + *filled as u64;
-        let open = self.stream.take().filter(|(_, position)| *position <= start);
-        let (mut response, mut position) =
-            open.map_or_else(|| self.request_range(start, offset + buffer.len() as u64), Ok)?;
+        let (start, end) = (offset + *filled as u64, offset + buffer.len() as u64);
+        let open = self.stream.take().filter(|(_, rest)| rest.start <= start && end <= rest.end);
+        let (mut response, mut rest) =
+            open.map_or_else(|| self.request_range(start..end.max(self.expected_end), deadline), Ok)?;
         while *filled < buffer.len() {
-            let unwanted = start.saturating_sub(position) as usize;
+            let unwanted = start.saturating_sub(rest.start) as usize;
             if Instant::now() >= deadline {
-                let problem = if unwanted > 0 { "is too slow for one that ignores ranges" } else { "is too slow" };
+                let problem = if unwanted > 0 && response.status() == StatusCode::OK {
+                    "is too slow for one that ignores ranges"
+                } else {
+                    "is too slow"
+                };
                 return Err(io::Error::new(ErrorKind::TimedOut, format!("the server {problem}")));
             }
             let end = if unwanted > 0 { buffer.len().min(*filled + unwanted) } else { buffer.len() };
@@ -85,10 +95,10 @@ impl ReleaseDownload {
             if count == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            position += count as u64;
+            rest.start += count as u64;
             *filled += if unwanted > 0 { 0 } else { count };
         }
-        self.stream = (response.status() == StatusCode::OK).then_some((response, position));
+        self.stream = (!rest.is_empty()).then_some((response, rest));
         Ok(())
     }
 
@@ -101,22 +111,22 @@ impl ReleaseDownload {
 impl RangeReader for ReleaseDownload {
     fn length(&mut self) -> io::Result<u64> {
         let no_length = || io::Error::other("the response has no Content-Length");
-        let length =
-            self.request_range(0, 1).and_then(|(response, _)| read_file_length(&response).ok_or_else(no_length));
-        length.map_err(|error| self.name_server(&error))
+        // A wrong URL and a certificate that is not trusted show at this first request, and do not pass.
+        let final_errors = [ErrorKind::ResourceBusy, ErrorKind::InvalidInput, ErrorKind::InvalidData];
+        let (response, _) =
+            self.retry(self.range_timeout / 4, &final_errors, |this, deadline| this.request_range(0..1, deadline))?;
+        read_file_length(&response).ok_or_else(|| self.name_server(&no_length()))
     }
 
     fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let (deadline, mut filled, mut attempts) = (Instant::now() + self.range_timeout, 0, 1);
-        let mut backoff = wait::Backoff::new(self.range_timeout / 400, self.range_timeout / 10);
-        while let Err(error) = self.receive(offset, buffer, &mut filled, deadline) {
-            if attempts == MAX_ATTEMPTS || Instant::now() >= deadline {
-                return Err(self.name_server(&error));
-            }
-            attempts += 1;
-            backoff.pause();
-        }
-        Ok(())
+        let mut filled = 0;
+        self.retry(self.range_timeout, &[ErrorKind::ResourceBusy], |this, deadline| {
+            this.receive(offset, buffer, &mut filled, deadline)
+        })
+    }
+
+    fn expect_reads_until(&mut self, end: u64) {
+        self.expected_end = end;
     }
 }
 
@@ -125,14 +135,4 @@ fn read_file_length(response: &Response) -> Option<u64> {
         Some(range) => range.to_str().ok()?.rsplit_once('/')?.1.parse().ok(),
         None => response.content_length(),
     }
-}
-
-/// Sends a request for a small document. One deadline covers its whole body.
-pub(super) fn fetch_document(request: RequestBuilder) -> Result<Vec<u8>, HostError> {
-    let (response, mut body) = (request.timeout(RANGE_TIMEOUT / 4).send().map_err(http::extract_cause)?, Vec::new());
-    if response.status() != StatusCode::OK {
-        return Err(HostError::unexpected(format!("expected status 200, found {}", response.status())));
-    }
-    http::read_body(response, MAX_INDEX_LENGTH, &mut body)?;
-    Ok(body)
 }

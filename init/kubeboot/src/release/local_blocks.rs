@@ -57,9 +57,17 @@ impl LocalBlocks {
         Some(first..missing.last().unwrap_or(first) + BLOCK_SIZE)
     }
 
+    /// Lists the offsets of the blocks that no local file has, without reading any.
+    pub(super) fn list_missing_blocks(&self, verifier: &BlockVerifier, range: Range<u64>) -> impl Iterator<Item = u64> {
+        range.step_by(BLOCK_SIZE).filter(|offset| self.find_block(verifier, *offset).is_none())
+    }
+
+    fn find_block(&self, verifier: &BlockVerifier, offset: u64) -> Option<usize> {
+        self.index.binary_search_by_key(&verifier.fingerprint_block(offset)?, |entry| entry.0).ok()
+    }
+
     fn read_block(&self, verifier: &BlockVerifier, offset: u64, block: &mut [u8]) -> Option<()> {
-        let found = self.index.binary_search_by_key(&verifier.fingerprint_block(offset)?, |entry| entry.0).ok()?;
-        let (_, file, local_offset) = self.index[found];
+        let (_, file, local_offset) = self.index[self.find_block(verifier, offset)?];
         self.files[file].read_exact_at(block, local_offset).ok()?;
         verifier.verify_blocks(offset, block).ok()
     }

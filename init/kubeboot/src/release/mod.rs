@@ -13,6 +13,9 @@ pub mod sample;
 pub mod slot_table;
 pub mod staging;
 pub mod volume;
+mod web_client;
 
+#[cfg(test)]
+mod registry_tests;
 #[cfg(test)]
 mod tests;

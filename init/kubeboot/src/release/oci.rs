@@ -1,20 +1,24 @@
 //! Finds a release in an OCI registry (OCI Distribution Specification): an artifact whose only layer is the file.
 
+use model::registry::{RegistryEndpoint, resolve_registry_host};
 use model::release::manifest::Digest;
 use model::settings::Settings;
-use reqwest::{Url, header};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload, fetch_document};
+use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload};
+use crate::release::web_client::RegistryLogin;
 use crate::sys::error::{Context, HostError};
-use crate::sys::http;
 use crate::sys::root::SystemRoot;
 
 /// Resolves `oci://HOST/NAME:TAG` or `oci://HOST/NAME@DIGEST` once, so that a tag which moves later changes nothing.
 /// The machine's `registry.mirrors` come first, as for container images.
 pub fn open_artifact(root: &SystemRoot, settings: &Settings, reference: &str) -> Result<ReleaseDownload, HostError> {
-    let invalid = || HostError::unexpected("expected oci://HOST/NAME:TAG or oci://HOST/NAME@sha256:DIGEST");
+    let invalid = || {
+        HostError::unexpected(
+            "expected oci://HOST/NAME:TAG or oci://HOST/NAME@sha256:DIGEST, with %2F for a / in a password",
+        )
+    };
     let (authority, path) = reference.trim_start_matches("oci://").split_once('/').ok_or_else(invalid)?;
     let (name, tag) = path.split_once('@').or_else(|| path.split_once(':')).ok_or_else(invalid)?;
     let pinned = parse_digest(tag);
@@ -24,9 +28,12 @@ pub fn open_artifact(root: &SystemRoot, settings: &Settings, reference: &str) ->
     }
     let (host, mut errors) = (authority.rsplit('@').next().unwrap_or_default(), Vec::new());
     let mirrors = settings.registry.mirrors.get(host).into_iter().flatten().cloned();
-    for endpoint in mirrors.chain([format!("https://{authority}")]) {
-        let url = format!("{}/v2/{name}/manifests/{tag}", endpoint.trim_end_matches('/'));
+    let user_info = &authority[..authority.len() - host.len()];
+    for endpoint in mirrors.chain([format!("https://{user_info}{}", resolve_registry_host(host))]) {
+        let RegistryEndpoint { api_root, authorization, .. } = RegistryEndpoint::parse(&endpoint);
+        let url = format!("{api_root}/{name}/manifests/{tag}");
         let mut download = ReleaseDownload::new(root, settings, &url, RANGE_TIMEOUT)?;
+        download.client.login = Some(RegistryLogin { basic: authorization, bearer: None });
         match resolve_layer(&mut download, pinned) {
             Ok(()) => return Ok(download),
             Err(error) => errors.push(error.context(download.url.origin().ascii_serialization())),
@@ -41,9 +48,7 @@ fn parse_digest(text: &str) -> Option<Digest> {
 
 /// Points the download of a manifest at its layer.
 fn resolve_layer(download: &mut ReleaseDownload, pinned: Option<Digest>) -> Result<(), HostError> {
-    log_in(download)?;
-    let request = download.build_request(download.url.clone());
-    let manifest = fetch_document(request.header(header::ACCEPT, "application/vnd.oci.image.manifest.v1+json"))?;
+    let manifest = download.client.fetch_document(&download.url, "application/vnd.oci.image.manifest.v1+json")?;
     let found = Digest(Sha256::digest(&manifest).into());
     if let Some(expected) = pinned.filter(|expected| *expected != found) {
         return Err(HostError::unexpected(format!("expected the manifest sha256:{expected}, found sha256:{found}")));
@@ -53,25 +58,5 @@ fn resolve_layer(download: &mut ReleaseDownload, pinned: Option<Digest>) -> Resu
     let digest = layer.and_then(parse_digest);
     let digest = digest.ok_or_else(|| HostError::unexpected("expected an artifact with one layer"))?;
     download.url = download.url.join(&format!("../blobs/sha256:{digest}")).map_err(HostError::unexpected)?;
-    Ok(())
-}
-
-/// Gets a token if the registry asks for one, as most do even of anonymous clients.
-fn log_in(download: &mut ReleaseDownload) -> Result<(), HostError> {
-    let response = download.build_request(download.url.clone()).send().map_err(http::extract_cause)?;
-    let challenge = response.headers().get(header::WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
-    let Some(challenge) = challenge.filter(|text| text.starts_with("Bearer ")) else { return Ok(()) };
-    let find = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
-    let parameters = ["service", "scope"].into_iter().filter_map(|name| Some((name, find(name)?)));
-    let mut realm =
-        Url::parse_with_params(find("realm").unwrap_or_default(), parameters).map_err(HostError::unexpected)?;
-    // A password that was meant for HTTPS is never sent without it.
-    if realm.scheme() == download.url.scheme() {
-        let _ = (realm.set_username(download.url.username()), realm.set_password(download.url.password()));
-    }
-    let _ = (download.url.set_username(""), download.url.set_password(None));
-    let answer = fetch_document(download.client.get(realm)).context("the registry gives no token")?;
-    let answer: Value = serde_json::from_slice(&answer)?;
-    download.bearer_token = answer["token"].as_str().or(answer["access_token"].as_str()).map(str::to_owned);
     Ok(())
 }

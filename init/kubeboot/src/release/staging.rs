@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use model::paths;
 use model::release::manifest::Digest;
-use model::release::verity::BlockVerifier;
+use model::release::verity::{BLOCK_SIZE, BlockVerifier};
 use model::release::{ReleaseKeys, ReleaseReadError, ReleaseTail, ReleaseVersion, VerifiedRelease};
 use model::slots::{Slot, SlotEvent, Slots};
 use model::upgrade::UpgradeOptions;
@@ -26,6 +26,8 @@ use crate::sys::{clock, files};
 
 /// How many bytes are read, verified and written at once.
 const CHUNK_LENGTH: usize = if cfg!(test) { 4096 } else { 1 << 20 };
+/// Up to this many bytes that the machine has are fetched anyway, if that saves a request.
+const MAX_GAP: u64 = 32 << 10;
 /// The one file of a transfer that has not ended. The next transfer keeps the chunks that verify.
 const PARTIAL_FILE: &str = "incoming";
 /// Flushing this often keeps etcd's own flushes from waiting for a whole release.
@@ -35,6 +37,8 @@ const FLUSH_INTERVAL: u64 = if cfg!(test) { 8192 } else { 16 << 20 };
 pub trait RangeReader {
     fn length(&mut self) -> io::Result<u64>;
     fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Announces that the next reads ascend to `end` with only small gaps, so that one request can serve them all.
+    fn expect_reads_until(&mut self, _end: u64) {}
 }
 
 impl RangeReader for File {
@@ -110,6 +114,7 @@ impl<'a> IncomingRelease<'a> {
     /// Reads and verifies the whole image.
     pub fn verify_blocks(self) -> Result<VerifiedRelease, ReleaseReadError> {
         let mut buffer = vec![0; CHUNK_LENGTH];
+        self.reader.expect_reads_until(self.release.manifest.verity.hash_offset);
         for (offset, length) in self.list_chunks() {
             self.reader.read_range(offset, &mut buffer[..length])?;
             self.verifier.verify_blocks(offset, &buffer[..length])?;
@@ -143,7 +148,7 @@ impl<'a> IncomingRelease<'a> {
         options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
         let mut file = options.open(path)?;
         let (mut buffer, total) = (vec![0; CHUNK_LENGTH], self.release.manifest.verity.hash_offset);
-        let (mut is_resuming, mut fetched) = (true, self.tail.bytes.len() as u64);
+        let (mut is_resuming, mut fetched, mut run_end) = (true, self.tail.bytes.len() as u64, 0);
         for (offset, length) in self.list_chunks() {
             let chunk = &mut buffer[..length];
             is_resuming = is_resuming
@@ -152,6 +157,10 @@ impl<'a> IncomingRelease<'a> {
             if !is_resuming {
                 if let Some(missing) = local.fill_chunk(&self.verifier, offset, chunk) {
                     let (start, blocks) = (offset + missing.start as u64, &mut chunk[missing]);
+                    if start >= run_end {
+                        run_end = find_run_end(start, local.list_missing_blocks(&self.verifier, start..total));
+                        self.reader.expect_reads_until(run_end);
+                    }
                     self.reader.read_range(start, blocks).map_err(CopyError::Interrupted)?;
                     self.verifier.verify_blocks(start, blocks)?;
                     fetched += blocks.len() as u64;
@@ -176,6 +185,18 @@ impl<'a> IncomingRelease<'a> {
         let total = self.release.manifest.verity.hash_offset;
         (0..total).step_by(CHUNK_LENGTH).map(move |offset| (offset, CHUNK_LENGTH.min((total - offset) as usize)))
     }
+}
+
+/// Returns where the missing blocks end that one request fetches from `start` on. Servers limit the rate of requests.
+pub(super) fn find_run_end(start: u64, missing_blocks: impl Iterator<Item = u64>) -> u64 {
+    let mut end = start;
+    for offset in missing_blocks {
+        if offset - end > MAX_GAP && offset >= end.next_multiple_of(CHUNK_LENGTH as u64) {
+            break;
+        }
+        end = offset + BLOCK_SIZE as u64;
+    }
+    end
 }
 
 /// Enters a copied release into the slot table, and deletes the files that no slot names afterwards.

@@ -2,7 +2,8 @@
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use model::paths;
 use model::release::manifest::Digest;
@@ -16,7 +17,7 @@ use crate::release::local_blocks::LocalBlocks;
 use crate::release::oci::open_artifact;
 use crate::release::releases::locate_release_file;
 use crate::release::sample::{TestMachine, build_release};
-use crate::release::staging::{IncomingRelease, RangeReader, lock_maintenance};
+use crate::release::staging::{IncomingRelease, RangeReader, find_run_end, lock_maintenance};
 use crate::sys::files::power_cut::record_power_cuts;
 use crate::sys::files::{self, disk_space};
 
@@ -153,6 +154,30 @@ fn download_resumes_after_each_cut() {
 }
 
 #[test]
+fn download_pauses_as_asked_and_fetches_adjacent_chunks_at_once() {
+    static REQUESTS: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
+    let url = start_server(|stream, file, offset| {
+        let mut requests = REQUESTS.lock().unwrap();
+        requests.push(Instant::now());
+        match requests.len() {
+            1 => send_response(stream, 502, 0, &[]),
+            3 => stream.write_all(b"HTTP/1.0 429 X\r\nRetry-After: 1\r\n\r\n"),
+            _ => send_response(stream, 206, file.len() - offset, &file[offset..]),
+        }
+    });
+    let machine = TestMachine::create();
+    machine.stage(Slot::A, &mut open_download(&machine, &url, &Settings::default(), 60)).unwrap();
+    let requests = REQUESTS.lock().unwrap();
+    assert_eq!(requests.len(), 5, "two for the length, two for the tail, and one for both chunks");
+    assert!(requests[3] - requests[2] >= Duration::from_secs(1));
+}
+
+#[test]
+fn request_spans_only_small_gaps() {
+    assert_eq!(find_run_end(4096, [4096, 16384, 1 << 20].into_iter()), 20480);
+}
+
+#[test]
 fn download_uses_the_proxy_and_needs_no_ranges() {
     let (machine, mut settings) = (TestMachine::create(), Settings::default());
     settings.egress.http_proxy = Some(start_server(IGNORES_RANGES));
@@ -169,7 +194,8 @@ fn hostile_server_is_bounded_in_bytes_and_time() {
         file.chunks(1)
             .try_for_each(|byte| stream.write_all(byte).map(|()| std::thread::sleep(Duration::from_millis(20))))
     };
-    let servers: [(Respond, u64, &str); 4] = [
+    let servers: [(Respond, u64, &str); 5] = [
+        (|stream, _, _| stream.write_all(b"HTTP/1.0 429 X\r\nRetry-After: 3600\r\n\r\n"), 60, "again in 3600 s"),
         (|stream, file, _| send_response(stream, 200, 1 << 40, file), 60, "A release has at most"),
         (|stream, _, _| stream.write_all(b"HTTP/1.1 200 X\r\n\r\nendless"), 60, "no Content-Length"),
         (|stream, _, _| send_response(stream, 404, 0, &[]), 60, "found 404"),

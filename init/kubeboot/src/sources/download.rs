@@ -9,6 +9,7 @@ use reqwest::redirect::Policy;
 use crate::sys::error::{Context, HostError};
 use crate::sys::http;
 use crate::sys::root::SystemRoot;
+use crate::sys::server_trust::configure_server_trust;
 
 /// Time limit for one download.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,10 +27,10 @@ pub fn download_file(root: &SystemRoot, file: &RemoteFile) -> Result<SecretBytes
 }
 
 fn fetch_body(root: &SystemRoot, file: &RemoteFile, url: Url) -> Result<SecretBytes, HostError> {
-    let roots = http::load_authorities(root, &file.authorities)?;
+    let tls = configure_server_trust(root, &file.authorities)?;
     // Headers may hold credentials, which a redirect would pass to another server.
     let redirects = if file.headers().next().is_some() { Policy::none() } else { Policy::limited(MAX_REDIRECTS) };
-    let client = http::configure_client(http::configure_tls(roots).with_no_client_auth());
+    let client = http::configure_client(tls);
     let client = client
         .https_only(!file.has_digest())
         .redirect(redirects)

@@ -16,6 +16,7 @@ pub mod root;
 pub mod runtime;
 #[cfg(test)]
 pub(crate) mod sample;
+pub mod server_trust;
 pub mod supervise;
 pub mod systemd;
 pub(crate) mod tcp;

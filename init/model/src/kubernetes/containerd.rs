@@ -1,12 +1,15 @@
 //! Configuration of containerd (`docs/cri/config.md` of containerd 2.x), which runs from the active release and
 //! can pull through mirrors.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use serde_json::{Value, json};
 
 use crate::kubernetes::{PAUSE_IMAGE, RenderContext, RenderedFile};
+use crate::no_proxy::list_direct_hosts;
 use crate::paths;
+use crate::registry::{RegistryEndpoint, resolve_registry_host};
 use crate::settings::NetworkBackend;
 
 /// Directory with one subdirectory per registry, each with a `hosts.toml`.
@@ -176,17 +179,33 @@ fn render_registry_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
         let name = directory.rsplit('/').next().unwrap_or_default();
         let mut hosts = String::new();
         if name != "_default" {
-            let upstream = if name == "docker.io" { "registry-1.docker.io" } else { name };
+            let upstream = resolve_registry_host(name);
             let _ = writeln!(hosts, "server = {}", quote_toml_string(&format!("https://{upstream}")));
         }
         hosts.push_str(&ca);
-        for mirror in registry.mirrors.get(name).into_iter().flatten() {
-            let _ = write!(hosts, "\n[host.{}]\ncapabilities = ['pull', 'resolve']\n{ca}", quote_toml_string(mirror));
-        }
+        let mut seen = BTreeSet::new();
+        let mirrors = registry.mirrors.get(name).into_iter().flatten().map(|url| RegistryEndpoint::parse(url));
+        // A table that appears twice would make containerd ignore the whole file.
+        hosts
+            .extend(mirrors.filter(|mirror| seen.insert(mirror.url.clone())).map(|mirror| render_mirror(&mirror, &ca)));
         // The URL of a mirror may contain a password.
         files.push(RenderedFile::private(format!("{directory}/hosts.toml"), hosts));
     }
     files
+}
+
+fn render_mirror(mirror: &RegistryEndpoint, ca: &str) -> String {
+    let table = format!("host.{}", quote_toml_string(&mirror.url));
+    let mut text = format!("\n[{table}]\ncapabilities = ['pull', 'resolve']\n{ca}");
+    if mirror.has_project {
+        text.push_str("override_path = true\n");
+    }
+    // containerd drops a URL's user and password. It sends this header to the mirror and to its token service, and
+    // replaces it with the token only if it is spelled with a capital letter.
+    if let Some(authorization) = &mirror.authorization {
+        let _ = writeln!(text, "[{table}.header]\nAuthorization = '{authorization}'");
+    }
+    text
 }
 
 /// Returns the text as a TOML basic string.
@@ -216,18 +235,7 @@ pub fn build_proxy_variables(
         variables.extend(url.clone().filter(|url| is_allowed(url)).map(|url| (name, url)));
     }
     if !variables.is_empty() {
-        let cluster = &context.settings.cluster;
-        let cluster_hosts = [
-            "localhost".to_owned(),
-            "127.0.0.0/8".to_owned(),
-            "::1".to_owned(),
-            context.node.address.to_string(),
-            cluster.pod_cidr.to_string(),
-            cluster.service_cidr.to_string(),
-            ".svc".to_owned(),
-            format!(".{}", cluster.dns_domain),
-        ];
-        let no_proxy: Vec<String> = egress.no_proxy.iter().cloned().chain(cluster_hosts).collect();
+        let no_proxy = list_direct_hosts(context.settings, Some(context.node.address));
         variables.push(("NO_PROXY", no_proxy.join(",")));
     }
     variables

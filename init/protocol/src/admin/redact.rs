@@ -65,9 +65,10 @@ pub fn redact_line(line: &str) -> String {
         if !word.is_empty() {
             let lower = word.to_ascii_lowercase().replace('_', "-");
             // In "Authorization: Bearer x", the second word is no secret, but announces it again.
-            let is_value = is_announced && !SECRET_NAMES.contains(&lower.as_str());
+            let is_scheme = is_announced && word == "Basic";
+            let is_value = is_announced && !is_scheme && !SECRET_NAMES.contains(&lower.as_str());
             out += if is_secret(&lower) || is_value { PLACEHOLDER } else { word };
-            is_announced = SECRET_NAMES.iter().any(|name| lower.ends_with(name));
+            is_announced = is_scheme || SECRET_NAMES.iter().any(|name| lower.ends_with(name));
         }
         let (separator, next) = after_word.split_at(after_word.find(is_word_char).unwrap_or(after_word.len()));
         is_announced = is_announced && is_assignment(separator);
@@ -82,7 +83,8 @@ fn redact_user_info(line: &str) -> String {
     let mut parts = line.split("://");
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let authority = part.split(|c: char| "/?#\"'".contains(c) || c.is_whitespace()).next().unwrap_or_default();
+        // People leave `?`, `#` and `'` in a password unescaped, and the settings accept that.
+        let authority = part.split(|c: char| "/\"".contains(c) || c.is_whitespace()).next().unwrap_or_default();
         out += "://";
         match authority.rfind('@') {
             Some(at) => out += &format!("{PLACEHOLDER}{}", &part[at..]),
@@ -106,4 +108,15 @@ fn is_word_char(c: char) -> bool {
 fn is_secret(lower: &str) -> bool {
     let is_token = ["kb1s-", "kb1c-", "kb1w-"].iter().any(|prefix| lower.contains(prefix)) && lower.len() > 16;
     is_token || (lower.starts_with("eyj") && lower.matches('.').count() == 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::redact::*;
+
+    #[test]
+    fn password_of_a_mirror_is_removed_in_both_forms() {
+        assert_eq!(redact_line("mirrors=a=https://ann:b#c?d'e@m/v2"), "mirrors=a=https://[redacted]@m/v2");
+        assert_eq!(redact_line("Authorization = 'Basic YW5uOmI+'"), "Authorization = 'Basic [redacted]'");
+    }
 }

@@ -1,0 +1,107 @@
+//! Where a registry or its mirror has its API, and what its answers ask of a client. containerd's pulls and kubeboot's
+//! own downloads share these rules.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc2822;
+
+use crate::certificates::UnixSeconds;
+
+/// Returns the host that serves the registry of this name.
+pub fn resolve_registry_host(name: &str) -> &str {
+    if name == "docker.io" { "registry-1.docker.io" } else { name }
+}
+
+/// The URL of a registry or a mirror. It has no `Debug`, because it may hold a password.
+pub struct RegistryEndpoint {
+    /// Without user, password and a final slash.
+    pub url: String,
+    /// The header `Authorization` for the URL's user and password (RFC 7617).
+    pub authorization: Option<String>,
+    /// Whether the path continues after `/v2`, as for a project in Harbor.
+    pub has_project: bool,
+    /// The URL to which the name of a repository is appended.
+    pub api_root: String,
+}
+
+impl RegistryEndpoint {
+    pub fn parse(url: &str) -> Self {
+        let (scheme, rest) = url.split_once("://").unwrap_or(("https", url));
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (user_info, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let authorization = (!user_info.is_empty()).then(|| {
+            let separator = (!user_info.contains(':')).then_some(b':');
+            format!("Basic {}", STANDARD.encode(percent_decode_str(user_info).chain(separator).collect::<Vec<_>>()))
+        });
+        let path = path.trim_end_matches('/');
+        let (url, has_project) = (format!("{scheme}://{host}{path}"), path.contains("/v2/"));
+        let api_root = if has_project || path.ends_with("/v2") { url.clone() } else { format!("{url}/v2") };
+        RegistryEndpoint { url, authorization, has_project, api_root }
+    }
+}
+
+/// Where a registry sends a client for a token: a `Bearer` challenge in `WWW-Authenticate` (RFC 6750, section 3).
+#[derive(Debug, PartialEq, Eq)]
+pub struct TokenChallenge<'a> {
+    pub realm: &'a str,
+    /// The query of the request for a token.
+    pub parameters: Vec<(&'static str, &'a str)>,
+}
+
+impl<'a> TokenChallenge<'a> {
+    pub fn parse(header: &'a str) -> Option<Self> {
+        let (_, rest) = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("Bearer"))?;
+        let find = |name: &str| rest.split_once(&format!("{name}=\""))?.1.split('"').next();
+        let parameters = ["service", "scope"].into_iter().filter_map(|name| Some((name, find(name)?))).collect();
+        Some(TokenChallenge { realm: find("realm")?, parameters })
+    }
+}
+
+/// Parses `Retry-After`: seconds, or a date (RFC 9110, section 10.2.3).
+pub fn parse_retry_after(header: &str, now: UnixSeconds) -> Option<Duration> {
+    let parse_date = || {
+        // The date has a fixed length, while the parser would follow nested comments.
+        let date = OffsetDateTime::parse(header.get(..29)?, &Rfc2822).ok()?;
+        Some(u64::try_from(date.unix_timestamp()).ok()?.saturating_sub(now))
+    };
+    header.parse().ok().or_else(parse_date).map(Duration::from_secs)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::registry::*;
+
+    #[test]
+    fn api_root_has_v2_once() {
+        for (url, expected, has_project) in [
+            ("https://m/", "https://m/v2", false),
+            ("https://a:b@m/v2/", "https://m/v2", false),
+            ("https://m/v2/hub/", "https://m/v2/hub", true),
+            ("https://m/repository/hub", "https://m/repository/hub/v2", false),
+            ("http://v2/v2x", "http://v2/v2x/v2", false),
+        ] {
+            let endpoint = RegistryEndpoint::parse(url);
+            assert_eq!((endpoint.api_root.as_str(), endpoint.has_project), (expected, has_project));
+        }
+    }
+
+    #[test]
+    fn credentials_are_decoded() {
+        for (written, meant) in [("robot$a+b:c%2Fd", "robot$a+b:c/d"), ("a:b@#?%", "a:b@#?%"), ("a", "a:")] {
+            let endpoint = RegistryEndpoint::parse(&format!("https://{written}@m"));
+            assert_eq!(endpoint.authorization, Some(format!("Basic {}", STANDARD.encode(meant))));
+        }
+        assert_eq!(RegistryEndpoint::parse("https://m/a@b").authorization, None);
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let headers = ["7", "Thu, 01 Jan 1970 00:01:00 GMT", "Thu, 01 Jan 1970 00:00:01 GMT", "-1"];
+        let seconds = headers.map(|header| parse_retry_after(header, 20).map(|pause| pause.as_secs()));
+        assert_eq!(seconds, [Some(7), Some(40), Some(0), None]);
+    }
+}
