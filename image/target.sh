@@ -23,3 +23,14 @@ take_target() {
     flock --shared 9
   done
 }
+
+# run_builder ARGUMENT...: compiles the image builder, and becomes it. A terminal shows cargo's progress bar, without a
+# line for each crate.
+run_builder() {
+  echo "[ .. ] compiling the builder; the first time, that takes minutes" >&2
+  take_target "${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/kubeboot/target}" tools dev simulation
+  bar=never
+  [ ! -t 2 ] || bar=always
+  exec cargo run --config "term.progress.when='$bar'" --config term.progress.width=80 \
+    --profile tools --quiet --bin image-builder -- "$@"
+}

@@ -3,8 +3,9 @@
 
 use anyhow::{Context, Result};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use rcgen::{KeyPair, PublicKeyData as _};
+use sha2::{Digest as _, Sha256};
 
 /// ssh's names for an ECDSA key over P-256 and for its curve (RFC 5656).
 const SSH_KEY_TYPE: &str = "ecdsa-sha2-nistp256";
@@ -43,12 +44,22 @@ impl AdminKeyPair {
     /// The public key in ssh's format: type and base64, without a comment.
     #[must_use]
     pub fn ssh_public_key(&self) -> String {
+        format!("{SSH_KEY_TYPE} {}", STANDARD.encode(self.encode_public_key()))
+    }
+
+    /// The fingerprint, as `ssh-keygen -l` prints it and a machine's events name the key.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        format!("SHA256:{}", STANDARD_NO_PAD.encode(Sha256::digest(self.encode_public_key())))
+    }
+
+    fn encode_public_key(&self) -> Vec<u8> {
         let mut blob = Vec::new();
         for part in [SSH_KEY_TYPE.as_bytes(), SSH_CURVE.as_bytes(), self.key_pair.der_bytes()] {
             blob.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
             blob.extend(part);
         }
-        format!("{SSH_KEY_TYPE} {}", STANDARD.encode(blob))
+        blob
     }
 
     /// Builds a kubeconfig for the API server at `server`. kubectl expects a certificate for the name `kubernetes`,

@@ -1,5 +1,6 @@
 //! Installs Debian packages that the build machine lacks, and checks that the process is root.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
@@ -73,6 +74,15 @@ pub fn require_root(purpose: &str) -> Result<()> {
         bail!("Cannot {purpose} as an ordinary user. Fix: run the same command as root");
     }
     Ok(())
+}
+
+/// Parses the path of a file that is written after a long build, so that a mistake is reported before it.
+///
+/// # Errors
+/// The path is a folder, or its folder does not exist.
+pub fn parse_output_path(text: &str) -> Result<PathBuf, &'static str> {
+    let is_usable = |path: PathBuf| !path.is_dir() && path.parent().is_some_and(Path::is_dir);
+    std::path::absolute(text).is_ok_and(is_usable).then(|| text.into()).ok_or("expected a file in an existing folder")
 }
 
 #[cfg(test)]

@@ -170,26 +170,6 @@ pub fn build_image_with_release(
     Ok(image)
 }
 
-/// Writes a copy of the image's disk to `target`: raw and sparse, or as compressed qcow2.
-///
-/// # Errors
-/// qemu-img failed.
-pub fn export_disk(tools: &ToolsTree, image: &OsImage, qcow2: bool, target: &Path) -> Result<()> {
-    let mut convert = tools.command("qemu-img");
-    convert.args(["convert", "-f", "raw"]).args(if qcow2 { &["-O", "qcow2", "-c"][..] } else { &["-O", "raw"] });
-    let target = std::path::absolute(target).context("Cannot resolve the path of the copy")?;
-    command::run_command(convert.arg(image.disk()).arg(target), "write a copy of the disk image")
-}
-
-/// Writes the image's disk to `target` for download: raw, compressed with zstd.
-///
-/// # Errors
-/// zstd failed, or the file cannot be written.
-pub fn export_compressed_disk(tools: &ToolsTree, image: &OsImage, target: &Path) -> Result<()> {
-    let mut file = fs::File::create(target).with_context(|| format!("Cannot create {}", target.display()))?;
-    compress_disk(tools, &image.disk(), &mut file).map(drop)
-}
-
 /// Compresses a disk and returns the compressed size in bytes.
 fn compress_disk(tools: &ToolsTree, disk: &Path, target: &mut impl io::Write) -> Result<u64> {
     let mut zstd: Command = tools.command("zstd");

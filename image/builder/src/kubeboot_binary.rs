@@ -38,6 +38,7 @@ pub fn build_kubeboot(cache: &Cache, profile: BuildProfile) -> Result<PathBuf> {
     lock.lock().context("Cannot lock the kubeboot build")?;
     let key = compute_cache_key()?;
     let entry = cache.get_or_create(name, &key, EntryCheck::Content, |folder| {
+        eprintln!("       building kubeboot");
         let built = match profile {
             BuildProfile::Shipped => recompile_kubeboot(&cache.root().join("target"))?,
             BuildProfile::Quick => compile_incrementally(cache)?,

@@ -1,4 +1,4 @@
-//! The program behind `image/build` and `image/boot`.
+//! The program behind `image/build`, `image/boot` and `image/release`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -8,13 +8,18 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
-use clap::{Args, Parser, Subcommand};
-use image_builder::boot;
+use anyhow::{Context, Result};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use image_builder::boot::{self, AdminPrograms, ClusterParameters};
 use image_builder::cache::Cache;
 use image_builder::components::{ComponentSource, collect_components};
+use image_builder::export::{DiskFormat, DiskSize, export_disk};
+use image_builder::host::{parse_output_path, require_root};
 use image_builder::image::{self, ImageOptions, OsImage, Platform};
-use image_builder::progress::Progress;
+use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
+use image_builder::parallel::build_programs;
+use image_builder::progress::{Progress, announce_work};
 use image_builder::release::{ReleaseInputs, build_release, pack_os_image, render_size_table, write_channel_index};
 use image_builder::signing_keys::SigningKeyName;
 use image_builder::tools_tree::{self, ToolsTree};
@@ -35,7 +40,14 @@ enum Command {
     /// Build the binaries of a release, unless they are in the cache
     Components(SourceArgs),
     /// Build a signed release file, unless it is in the cache
-    Release(ReleaseArgs),
+    #[command(after_help = "Example:\n  image/release --build 2 --output next.release")]
+    Release {
+        #[command(flatten)]
+        release: ReleaseArgs,
+        /// Where to write a copy of the release; without it, its contents and its path in the cache are printed
+        #[arg(long, value_name = "FILE", value_parser = parse_output_path)]
+        output: Option<PathBuf>,
+    },
     /// Sign an index of the releases and OS images in a folder, which a web server can then offer as a channel
     #[command(after_help = "Example:\n  cargo run -p image-builder -- channel www/kubeboot")]
     Channel {
@@ -53,6 +65,7 @@ enum Command {
     #[command(after_help = "Examples:\n  \
         image/build                                               the image for virtual machines, in the cache\n  \
         image/build --platform metal --output kubeboot.raw        for bare metal, as a file to write to a disk\n  \
+        image/build --format qcow2 --size 20G --output k.qcow2    for Proxmox or libvirt\n  \
         image/build --format zst --output kubeboot.raw.zst        to offer for download\n  \
         image/build --os-version 2 --format upgrade --output os-2.release    for kubeboot upgrade\n  \
         image/build --profile debug --format qcow2 --output k.qcow2")]
@@ -60,6 +73,7 @@ enum Command {
     /// Boot the disk image and wait until its node is Ready
     #[command(after_help = "Examples:\n  \
         image/boot kubeboot.role=init                             a cluster of one, with a kubeconfig\n  \
+        image/boot --workers 2                                    a cluster of three\n  \
         image/boot --once --json result.json kubeboot.role=init   stop after Ready; for programs\n  \
         image/boot --profile debug                                a shell; `kubeboot init` in it bootstraps the cluster")]
     Boot(BootArgs),
@@ -103,6 +117,9 @@ struct ReleaseArgs {
     /// Development key that signs the release
     #[arg(long, value_enum, default_value = "a")]
     key: SigningKeyName,
+    /// Compile kubeboot incrementally and compress weakly, to try an edit; not for production
+    #[arg(long, conflicts_with = "verify_reproducible")]
+    quick: bool,
 }
 
 #[derive(Debug, Args)]
@@ -130,22 +147,39 @@ struct BuildArgs {
     #[command(flatten)]
     image: ImageArgs,
     /// Format of the disk image
-    #[arg(long, value_enum, default_value = "raw")]
+    #[arg(long, default_value = "raw", value_parser = build_format_parser())]
     format: Format,
+    /// Size of the disk in GiB, such as 40G [default: 20G; for raw, qcow2 and zst, only that of the image's partitions]
+    #[arg(long, requires = "output")]
+    size: Option<DiskSize>,
     /// Where to write a copy of the image; without it, the path of the raw image in the cache is printed
-    #[arg(long, value_name = "FILE")]
-    #[arg(required_if_eq_any([("format", "qcow2"), ("format", "zst"), ("format", "upgrade")]))]
+    #[arg(long, value_name = "FILE", value_parser = parse_output_path)]
     output: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Format {
-    Raw,
-    Qcow2,
-    /// Raw, compressed with zstd
-    Zst,
-    /// Signed, for `kubeboot upgrade`
+    Disk(DiskFormat),
     Upgrade,
+}
+
+fn build_format_parser() -> impl TypedValueParser<Value = Format> {
+    let disks = DiskFormat::value_variants().iter().filter_map(DiskFormat::to_possible_value);
+    let upgrade = PossibleValue::new("upgrade").help("Signed, for `kubeboot upgrade`");
+    PossibleValuesParser::new(disks.chain([upgrade]))
+        .map(|name| DiskFormat::from_str(&name, false).map_or(Format::Upgrade, Format::Disk))
+}
+
+impl BuildArgs {
+    /// Checks the rules that depend on the format.
+    fn validate(&self) -> Result<(), clap::Error> {
+        let problem = match (self.format, &self.output, self.size) {
+            (Format::Upgrade, _, Some(_)) => "--format upgrade writes no disk, so it has no --size\n",
+            (Format::Disk(DiskFormat::Raw), ..) | (_, Some(_), _) => return Ok(()),
+            (_, None, _) => "this --format needs --output FILE\n",
+        };
+        Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, problem))
+    }
 }
 
 #[derive(Debug, Args)]
@@ -184,6 +218,7 @@ impl From<ReleaseArgs> for ReleaseInputs {
             needs_reboot,
             revoked_keys,
             key: signing_key,
+            quick,
         } = args;
         Self {
             source: source.into(),
@@ -194,6 +229,7 @@ impl From<ReleaseArgs> for ReleaseInputs {
             needs_reboot,
             revoked_keys,
             signing_key,
+            profile: if quick { BuildProfile::Quick } else { BuildProfile::Shipped },
             ..Self::default()
         }
     }
@@ -222,10 +258,18 @@ fn run_command(command: Command) -> Result<()> {
                 println!("{path}\t{}", file.display());
             }
         }
-        Command::Release(args) => {
-            let release = build_release(&cache, &args.into())?;
-            print!("{}", render_size_table(&release)?);
-            println!("{}", release.path.display());
+        Command::Release { release, output } => {
+            let inputs = release.into();
+            let release = announce_work("building the release", || {
+                build_programs(&cache, &inputs, false).and_then(|()| build_release(&cache, &inputs))
+            })?;
+            progress.finish_step(&format!("release {}", release.manifest.version));
+            if let Some(path) = &output {
+                std::fs::copy(&release.path, path).with_context(|| format!("Cannot write {}", path.display()))?;
+            } else {
+                print!("{}", render_size_table(&release)?);
+            }
+            println!("{}", output.unwrap_or(release.path).display());
         }
         Command::Channel { folder, expires, key } => {
             for entry in write_channel_index(&cache, &folder, key, expires)?.files {
@@ -234,48 +278,85 @@ fn run_command(command: Command) -> Result<()> {
         }
         Command::Tools => println!("{}", ToolsTree::ensure(&cache)?.root().display()),
         Command::Image(args) => {
-            let (tools, image) = build_image(&cache, &args.image, &mut progress)?;
-            let path = match args.output {
-                None => image.disk(),
-                Some(output) => {
-                    match args.format {
-                        Format::Zst => image::export_compressed_disk(&tools, &image, &output)?,
-                        Format::Upgrade => {
-                            let options = args.image.to_options();
-                            pack_os_image(&cache, &tools, &image, &args.image.release.into(), &options, &output)?;
-                        }
-                        format => image::export_disk(&tools, &image, format == Format::Qcow2, &output)?,
-                    }
-                    progress.finish_step("copy of the disk image");
-                    output
-                }
-            };
-            println!("{}", path.display());
+            args.validate().unwrap_or_else(|error| error.exit());
+            println!("{}", write_image(&cache, args, &mut progress)?.display());
         }
-        Command::Boot(args) => {
+        Command::Boot(BootArgs { image: args, options }) => {
             // Check the parameters first: building can take half an hour.
-            boot::validate_parameters(&args.options.parameters)?;
-            let source = args.image.release.source.clone().into();
-            let (tools, image) = build_image(&cache, &args.image, &mut progress)?;
-            // The release has a kubectl, for machines that have none.
+            let parameters = ClusterParameters::prepare(&options.parameters, options.workers)?;
+            let (tools, image) = build_image(&cache, &args, &mut progress)?;
+            let ReleaseInputs { source, profile, .. } = args.release.into();
             let kubectl = collect_components(&cache, &source)?.files.remove("bin/kubectl");
-            boot::boot_machine(&cache, &tools, &image, &args.options, kubectl.as_deref(), progress)?;
+            let programs = AdminPrograms {
+                kubectl: std::path::absolute(kubectl.context("The release has no kubectl")?)?,
+                kubeboot: build_kubeboot(&cache, profile)?,
+            };
+            boot::boot_machines(&cache, &tools, &image, &options, parameters, &programs, progress)?;
         }
     }
     Ok(())
 }
 
+/// Builds the image, writes it in the format that `args` name, and returns its path.
+fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Result<PathBuf> {
+    let (tools, image) = build_image(cache, &args.image, progress)?;
+    let Some(output) = args.output else { return Ok(image.disk()) };
+    match args.format {
+        Format::Upgrade => {
+            let options = args.image.to_options();
+            pack_os_image(cache, &tools, &image, &args.image.release.into(), &options, &output)?;
+        }
+        Format::Disk(format) => {
+            let size = args.size.or(format.default_size());
+            export_disk(cache, &tools, &image.disk(), format, size, &output)?;
+            if size.is_none() {
+                eprintln!(
+                    "       a node needs {} GiB: put the image on a larger disk, or give --size",
+                    DiskSize::MIN.0
+                );
+            }
+        }
+    }
+    progress.finish_step("copy of the disk image");
+    Ok(output)
+}
+
 fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Result<(ToolsTree, OsImage)> {
-    let tools = ToolsTree::ensure(cache)?;
-    progress.finish_step("tools tree");
-    let image =
-        image::build_image_with_release(cache, &tools, &args.release.clone().into(), &args.to_options(), progress)?;
-    Ok((tools, image))
+    require_root("build an image")?;
+    let inputs = args.release.clone().into();
+    announce_work("building what the cache lacks", || {
+        build_programs(cache, &inputs, true)?;
+        let tools = ToolsTree::ensure(cache)?;
+        progress.finish_step("programs and tools tree");
+        let image = image::build_image_with_release(cache, &tools, &inputs, &args.to_options(), progress)?;
+        Ok((tools, image))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use crate::*;
+
+    #[test]
+    fn mistakes_in_format_size_and_output_are_found_before_the_build() {
+        let parse = |line: &str| match Cli::try_parse_from(format!("builder image {line}").split(' '))?.command {
+            Command::Image(args) => args.validate().map(|()| args.format),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(parse("--format raw").unwrap(), Format::Disk(DiskFormat::Raw));
+        assert_eq!(parse("--format upgrade --output a").unwrap(), Format::Upgrade);
+        assert_eq!(parse("--format vhd-dynamic --size 8G --output a").unwrap(), Format::Disk(DiskFormat::VhdDynamic));
+        for line in [
+            "--format qcow2",
+            "--format iso --output a",
+            "--size 8G",
+            "--format upgrade --size 8G --output a",
+            "--output missing/a",
+            "--output .",
+        ] {
+            assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line}");
+        }
+    }
 
     #[test]
     fn former_names_of_flags_mean_the_same() {

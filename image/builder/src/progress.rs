@@ -1,6 +1,25 @@
 //! Prints a line for each finished step of a build, with its duration.
 
-use std::time::Instant;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+/// How often long work says that it goes on.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Announces work that may take many minutes, runs it, and reminds of it while it lasts.
+pub fn announce_work<T>(activity: &str, work: impl FnOnce() -> T) -> T {
+    eprintln!("[ .. ] {activity}");
+    let (started, (running, ended)) = (Instant::now(), mpsc::channel::<()>());
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(REMINDER_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                eprintln!("       still {activity} ({} min)", started.elapsed().as_secs() / 60);
+            }
+        });
+        let _running = running;
+        work()
+    })
+}
 
 /// The finished steps and their durations.
 #[derive(Debug)]

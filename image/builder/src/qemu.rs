@@ -301,7 +301,7 @@ impl Arguments {
 }
 
 /// Escapes a value for one of QEMU's comma-separated lists.
-fn escape_commas(value: &str) -> String {
+pub(crate) fn escape_commas(value: &str) -> String {
     value.replace(',', ",,")
 }
 

@@ -140,6 +140,7 @@ pub fn run_debootstrap(root: &Path, packages: &[&str]) -> Result<()> {
 }
 
 fn create_tree(root: &Path) -> Result<()> {
+    eprintln!("       building the tools tree: mkosi and QEMU");
     run_debootstrap(root, &[])?;
     let mirrors = debian_mirrors::read_host_mirrors()?;
     fs::copy("/etc/resolv.conf", root.join("etc/resolv.conf")).context("Cannot copy /etc/resolv.conf")?;

@@ -67,7 +67,7 @@ pub(super) fn build_group(
     };
     let key = compute_cache_key(&plan)?;
     let built = cache.get_or_create(&format!("components/{}", group.name), &key, EntryCheck::Content, |folder| {
-        eprintln!("Building {} {version}", group.name);
+        eprintln!("       building {} {version}", group.name);
         build_programs(&plan, folder, &[])
     })?;
     if rebuild {

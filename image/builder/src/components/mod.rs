@@ -74,6 +74,15 @@ pub fn collect_components(cache: &Cache, source: &ComponentSource) -> Result<Com
     Ok(components)
 }
 
+/// Builds one group into the cache, unless `source` has its official binaries.
+pub(crate) fn build_component_group(cache: &Cache, source: &ComponentSource, group: &ComponentGroup) -> Result<()> {
+    let kubernetes = versions::select_kubernetes_version(source)?;
+    if official::find_group_folder(source.official_binaries.as_deref(), group)?.is_none() {
+        build::build_group(cache, group, &kubernetes, &build::read_pinned_version(group, &kubernetes)?, false)?;
+    }
+    Ok(())
+}
+
 /// Returns a folder with the six programs of the default Kubernetes as separate binaries, for
 /// [`ComponentSource::official_binaries`]. They are built from the same pinned modules as our multi-call binary,
 /// or taken from the cache.
