@@ -1,4 +1,4 @@
-//! Checks that need no machine: formatting, lints, unit tests, dependencies, and unit files.
+//! Checks that are no scenarios: formatting, lints, unit tests, dependencies, unit files, and the tutorial.
 
 use std::os::unix::fs::symlink;
 use std::process::Command;
@@ -17,8 +17,10 @@ use crate::timeout;
 use crate::transcript::take_last_lines;
 
 mod dependencies;
+mod disk_formats;
 mod linters;
 mod registries;
+mod tutorial;
 mod unit_files;
 
 /// What the options of a run mean for its checks.
@@ -111,6 +113,18 @@ pub const CHECKS: &[Check] = &[
         name: "After any of three control planes is lost, the API answers again behind the balancer",
         needs_release_programs: true,
         ..new_unit_test_check("", run_control_plane_loss_tests)
+    },
+    Check {
+        name: "Every format of the disk image has the disk's bytes and size",
+        // It needs the tools tree, which is built with them.
+        needs_release_programs: true,
+        ..new_check("", |_| disk_formats::check_disk_formats())
+    },
+    Check {
+        name: "The tutorial's commands serve a page and upgrade the cluster",
+        is_long: true,
+        needs_release_programs: true,
+        ..new_check("", tutorial::run_tutorial)
     },
     Check {
         name: "The mesh recovers from random faults with a hundred seeds",

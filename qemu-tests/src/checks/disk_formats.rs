@@ -1,0 +1,80 @@
+//! Exports a small disk in every format, and reads each one back.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum as _;
+use image_builder::cache::Cache;
+use image_builder::command::capture_output;
+use image_builder::export::{DiskFormat, DiskSize, export_disk};
+use image_builder::tools_tree::ToolsTree;
+use serde_json::Value;
+
+use crate::summary::TestCounts;
+
+const SIZE: DiskSize = DiskSize(1);
+/// Like the real image, the disk does not end at a whole MiB.
+const DISK_BYTES: u64 = (9 << 20) + 512;
+
+pub(super) fn check_disk_formats() -> Result<TestCounts> {
+    let cache = Cache::open()?;
+    let tools = ToolsTree::ensure(&cache)?;
+    for format in DiskFormat::value_variants() {
+        let folder = tempfile::tempdir_in(cache.root())?;
+        let original = folder.path().join("original");
+        let disk = File::create(&original)?;
+        for offset in [0, (2 << 20) - 7, DISK_BYTES - 16] {
+            disk.write_all_at(format!("{offset:016}").as_bytes(), offset)?;
+        }
+        // libvirt keeps its disks below this folder, which the tools tree hides.
+        let target = tempfile::NamedTempFile::new_in("/var/lib")?;
+        export_disk(&cache, &tools, &original, *format, Some(SIZE), target.path())?;
+        capture_output(Command::new("cp").arg(target.path()).arg(folder.path().join("export")), "copy the export")?;
+        check_export(&tools, folder.path(), *format).with_context(|| format!("the format {format:?} is wrong"))?;
+    }
+    Ok(TestCounts { passed: DiskFormat::value_variants().len(), failed: 0 })
+}
+
+/// Compares the files `export` and `original` in `folder`.
+fn check_export(tools: &ToolsTree, folder: &Path, format: DiskFormat) -> Result<()> {
+    let run = |line: &str| capture_output(tools.command("env").current_dir(folder).args(line.split(' ')), line);
+    let (driver, file) = match format {
+        DiskFormat::Raw => ("raw", "export"),
+        DiskFormat::Qcow2 => ("qcow2", "export"),
+        DiskFormat::Vmdk => ("vmdk", "export"),
+        DiskFormat::Vhdx => ("vhdx", "export"),
+        DiskFormat::Vdi => ("vdi", "export"),
+        DiskFormat::Vhd | DiskFormat::VhdDynamic => {
+            let is_fixed = fs::metadata(folder.join("export"))?.len() == SIZE.bytes() + 512;
+            ensure!(is_fixed == (format == DiskFormat::Vhd), "only Azure's VHD is the whole disk and a footer");
+            ("vpc", "export")
+        }
+        DiskFormat::Zst => run("zstd --decompress export -o unpacked").map(|_| ("raw", "unpacked"))?,
+        DiskFormat::Gce => {
+            ensure!(run("tar -xvzf export")? == "disk.raw\n");
+            ("raw", "disk.raw")
+        }
+        DiskFormat::Ova => {
+            ensure!(run("tar -xvf export")? == "kubeboot.ovf\nkubeboot.mf\nkubeboot.vmdk\n");
+            run("sha256sum --check --strict kubeboot.mf")?;
+            let descriptor = fs::read_to_string(folder.join("kubeboot.ovf"))?;
+            for (name, bytes) in
+                [("size", fs::metadata(folder.join("kubeboot.vmdk"))?.len()), ("capacity", SIZE.bytes())]
+            {
+                ensure!(
+                    descriptor.contains(&format!("ovf:{name}=\"{bytes}\"")),
+                    "expected the {name} {bytes}: {descriptor}"
+                );
+            }
+            ("vmdk", "kubeboot.vmdk")
+        }
+    };
+    run(&format!("qemu-img compare -f raw -F {driver} original {file}"))?;
+    let info: Value = serde_json::from_str(&run(&format!("qemu-img info --output=json -f {driver} {file}"))?)?;
+    ensure!(info["virtual-size"] == SIZE.bytes(), "expected {} bytes: {info}", SIZE.bytes());
+    ensure!(driver != "vmdk" || info["format-specific"]["data"]["create-type"] == "streamOptimized", "{info}");
+    Ok(())
+}
