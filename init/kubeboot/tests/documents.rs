@@ -66,6 +66,7 @@ fn documented_boot_errors_exist_in_the_sources() {
     assert!(titles.len() > 10, "{titles:?}");
     let sources = [
         "kubeboot/src/boot/mod.rs",
+        "kubeboot/src/boot/cloud.rs",
         "kubeboot/src/boot/context.rs",
         "kubeboot/src/boot/remote_files.rs",
         "kubeboot/src/boot/reporter.rs",

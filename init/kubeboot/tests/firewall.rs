@@ -1,15 +1,16 @@
 //! Tests the firewall's rules in a real kernel: which machines outside the cluster reach the addresses of pods
-//! and Services.
+//! and Services, and which pods reach a metadata service. No namespace has an uplink.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with network namespaces of its own")]
 #![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use model::kubernetes::{RenderContext, firewall};
 use model::plan::record::NodeIdentity;
+use model::settings::platform::MetadataAccess;
 use model::settings::{NetworkBackend, NetworkSettings, Settings};
 use nix::sched::{CloneFlags, setns};
 
@@ -73,11 +74,15 @@ fn run_ip(words: &[&str]) {
 /// Renders the rules of a node with these network settings. Leaves out those that name the pods' cgroup, which
 /// this machine does not have.
 fn render_rules(network: NetworkSettings) -> String {
-    let settings = Settings { network, ..Settings::default() };
+    let rules = render_all_rules(&Settings { network, ..Settings::default() });
+    rules.lines().filter(|line| !line.contains("cgroupv2")).map(|line| format!("{line}\n")).collect()
+}
+
+fn render_all_rules(settings: &Settings) -> String {
     let node = NodeIdentity { name: "one".into(), address: [192, 0, 2, 10].into(), machine_id: "0".repeat(32) };
     let policy = RenderContext {
         emulated_version: None,
-        settings: &settings,
+        settings,
         node: &node,
         cluster_id: "00112233445566778899aabbccddeeff",
         membership: None,
@@ -85,10 +90,7 @@ fn render_rules(network: NetworkSettings) -> String {
         has_host_ca_certs: true,
         startup_file_digests: Default::default(),
     };
-    let rendered =
-        firewall::render_files(&policy).into_iter().find(|render| render.path == firewall::RULES_PATH).unwrap();
-    let kept = rendered.contents.lines().filter(|line| !line.contains("cgroupv2"));
-    kept.map(|line| format!("{line}\n")).collect()
+    firewall::render_files(&policy).into_iter().find(|render| render.path == firewall::RULES_PATH).unwrap().contents
 }
 
 const POD_ADDRESS: &str = "10.244.0.5:80";
@@ -155,4 +157,89 @@ fn external_machines_reach_pods_only_where_allowed() {
     assert_eq!(reached(), [true; 3], "by VXLAN, without the rules");
     node.load_rules(&render_rules(network(NetworkBackend::Vxlan, &[])));
     assert_eq!(reached(), [false, false, true], "by VXLAN");
+}
+
+const METADATA_SERVICES: [&str; 6] = [
+    "169.254.169.254:80",
+    "168.63.129.16:80",
+    "168.63.129.16:32526",
+    "[fd00:ec2::254]:80",
+    "[fd20:ce::254]:80",
+    "[fd00:c1::a9fe:a9fe]:80",
+];
+
+/// Connects a pod through its node to a namespace that has the addresses of all metadata services.
+fn connect_to_cloud() -> [NetworkNamespace; 3] {
+    let [cloud, node, pod] = ["cloud", "instance", "tenant"].map(NetworkNamespace::new);
+    for machine in [&cloud, &node, &pod] {
+        let sysctls =
+            [("ipv6/conf/default/accept_dad", "0"), ("ipv4/ip_forward", "1"), ("ipv6/conf/all/forwarding", "1")];
+        for (name, value) in sysctls {
+            machine.run_inside(|| std::fs::write(format!("/proc/sys/net/{name}"), value).unwrap());
+        }
+    }
+    node.run_ip(&format!("link add eth0 type veth peer name eth0 netns {}", cloud.0));
+    node.run_ip(&format!("link add veth5 type veth peer name eth0 netns {}", pod.0));
+    for (machine, card, addresses, gateways) in [
+        (&cloud, "eth0", ["192.0.2.1/24", "fd00:1::1/64"], &["192.0.2.10", "fd00:1::10"][..]),
+        (&node, "eth0", ["192.0.2.10/24", "fd00:1::10/64"], &["192.0.2.1", "fd00:1::1"]),
+        (&node, "veth5", ["10.244.0.1/24", "fd00:2::1/64"], &[]),
+        (&pod, "eth0", ["10.244.0.5/24", "fd00:2::5/64"], &["10.244.0.1", "fd00:2::1"]),
+    ] {
+        machine.run_ip(&format!("link set {card} up"));
+        addresses.iter().for_each(|address| machine.run_ip(&format!("address add {address} dev {card}")));
+        gateways.iter().for_each(|gateway| machine.run_ip(&format!("route add default via {gateway}")));
+    }
+    for service in METADATA_SERVICES {
+        cloud.run_ip(&format!("address replace {} dev lo", service.parse::<SocketAddr>().unwrap().ip()));
+    }
+    // Azure's load balancers send their probes from this address.
+    cloud.run_ip("route add 192.0.2.10 dev eth0 src 168.63.129.16");
+    node.load_rules(
+        "table ip proxy {\n chain services {\n type nat hook prerouting priority dstnat;\n ip daddr 10.96.0.9 tcp dport 80 \
+         dnat to 168.63.129.16:80\n ip daddr 192.0.2.10 tcp dport 30080 dnat to 10.244.0.5:80\n }\n}\n",
+    );
+    [cloud, node, pod]
+}
+
+fn count_reached(machine: &NetworkNamespace, addresses: &[&str]) -> usize {
+    std::thread::scope(|scope| {
+        let attempts: Vec<_> = addresses.iter().map(|address| scope.spawn(|| machine.can_reach(address))).collect();
+        attempts.into_iter().map(|attempt| usize::from(attempt.join().unwrap())).sum()
+    })
+}
+
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn pods_reach_the_metadata_service_only_where_allowed() {
+    let [cloud, node, pod] = connect_to_cloud();
+    let _served =
+        [cloud.listen("[::]:80"), cloud.listen("[::]:32526"), cloud.listen("[::]:53"), pod.listen(POD_ADDRESS)];
+    let from_pod = [&METADATA_SERVICES[..], &[SERVICE_ADDRESS]].concat();
+    assert!((0..10).any(|_| count_reached(&pod, &from_pod) == 7), "without the rules");
+    let mut settings = Settings::default();
+    for (access, expected) in [
+        // A node that an older release set up.
+        (None, (7, 6)),
+        (Some(MetadataAccess::All), (7, 6)),
+        (Some(MetadataAccess::HostNetwork), (0, 6)),
+        (Settings::default().node.metadata_access, (0, 0)),
+    ] {
+        settings.node.metadata_access = access;
+        // This machine lacks the pods' cgroup. Without that condition, the node stands for a pod on its network.
+        node.load_rules(&render_all_rules(&settings).replace("socket cgroupv2 level 1 \"kubepods.slice\"", ""));
+        assert_eq!((count_reached(&pod, &from_pod), count_reached(&node, &METADATA_SERVICES)), expected, "{access:?}");
+    }
+    for machine in [&pod, &node] {
+        assert_eq!(count_reached(machine, &["169.254.169.254:53", "168.63.129.16:53", "192.0.2.1:80"]), 3);
+        for address in ["169.254.169.254:53", "169.254.169.254:123"] {
+            let server = cloud.run_inside(|| UdpSocket::bind(address).unwrap());
+            server.set_read_timeout(Some(CONNECT_TIMEOUT)).unwrap();
+            machine.run_inside(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"?", address).unwrap());
+            assert!(server.recv(&mut [0]).is_ok(), "{address}");
+        }
+    }
+    assert!(cloud.can_reach(NODE_PORT_ADDRESS), "the probe of a load balancer");
+    node.load_rules(&render_rules(settings.network));
+    assert_eq!(count_reached(&node, &METADATA_SERVICES), 6, "the node's own programs");
 }

@@ -37,7 +37,20 @@ macro_rules! declare_targets {
     };
 }
 
-declare_targets!(admin, command_line, discovery, enrolment, images, mesh, registry, release, token, toml, user_data);
+declare_targets!(
+    admin,
+    cloud,
+    command_line,
+    discovery,
+    enrolment,
+    images,
+    mesh,
+    registry,
+    release,
+    token,
+    toml,
+    user_data
+);
 
 /// Lists a folder of `init/fuzz`, sorted.
 fn list_files(folder: &str) -> Vec<PathBuf> {

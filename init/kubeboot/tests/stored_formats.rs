@@ -34,6 +34,7 @@ const WITHOUT_SAMPLE: [(&str, &[&str]); 4] = [
             "removed-admins",
             "snapshots",
             "restored-etcd",
+            "azure-custom-data",
         ],
     ),
     ("a marker or a number", &["was-ready", "was-restored", "reset", "cordoned", "boots"]),

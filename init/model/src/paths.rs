@@ -135,6 +135,10 @@ pub const BALANCER_VIEW: &str = "/run/kubeboot-balancer/view.json";
 pub const REPORT_DEVICE: &str = "/run/kubeboot/report-device";
 /// The socket on which the agent answers `kubeboot members`, mode 0600. Each connection gets one JSON document.
 pub const MEMBERS_SOCKET: &str = "/run/kubeboot/members.sock";
+/// The answers of a cloud's metadata service or of VMware's guestinfo, until the machine is configured. Mode 0700.
+pub const PLATFORM_ANSWERS: &str = "/run/kubeboot/platform";
+/// The custom data from Azure's CD, until the machine is configured; empty if there was none. Mode 0600.
+pub const AZURE_CUSTOM_DATA: &str = "/var/lib/kubeboot/azure-custom-data";
 /// The settings in effect at this boot, without origins and secrets. JSON.
 pub const EFFECTIVE_SETTINGS: &str = "/run/kubeboot/settings.json";
 /// The environment of kubeboot's services: [`LOG_LEVEL_VARIABLE`].

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use image_builder::cache::Cache;
-use image_builder::components::{ComponentSource, collect_components, run_go_tests};
+use image_builder::components::{ComponentSource, build_ec2_metadata_mock, collect_components, run_go_tests};
 use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::release::{ReleaseInputs, build_release};
 use image_builder::{command, find_repository_root, host};
@@ -81,12 +81,17 @@ pub const CHECKS: &[Check] = &[
     new_unit_test_check("Every crate's own tests pass", |_| run_unit_tests()),
     new_check("systemd accepts the unit files", |_| unit_files::verify_unit_files()),
     new_unit_test_check("OpenSSH's agent signs for admins", |_| run_ssh_agent_tests()),
-    new_unit_test_check("Other hosts reach pods only if a setting allows it", |_| run_firewall_tests()),
+    new_unit_test_check("Other hosts reach pods, and pods the metadata service, only if a setting allows it", |_| {
+        run_firewall_tests()
+    }),
     new_check(
         "Dependencies have allowed licences and sources, and only one crypto provider",
         dependencies::check_dependencies,
     ),
     new_check("Dependencies have no known vulnerabilities", dependencies::check_advisories),
+    new_unit_test_check("Each cloud's metadata is read from a mock, and no fault passes for an answer", |_| {
+        run_cloud_tests()
+    }),
     new_unit_test_check("The Go code's own tests pass", |_| run_go_unit_tests()),
     new_check("go vet reports nothing", linters::run_go_vet),
     Check {
@@ -314,6 +319,12 @@ fn run_ssh_agent_tests() -> Result<TestCounts> {
 fn run_firewall_tests() -> Result<TestCounts> {
     host::ensure_packages(&["iproute2", "nftables"])?;
     run_ignored_tests(&["--test", "firewall"], &[])
+}
+
+fn run_cloud_tests() -> Result<TestCounts> {
+    host::ensure_packages(&["iproute2", "util-linux"])?;
+    let mock = build_ec2_metadata_mock(&Cache::open()?)?.display().to_string();
+    run_ignored_tests(&["--lib", "sources::cloud::"], &[("EC2_METADATA_MOCK", &mock)])
 }
 
 fn simulate_many_seeds() -> Result<TestCounts> {

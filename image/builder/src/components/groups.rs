@@ -116,6 +116,21 @@ pub(super) const CONFORMANCE_TESTS: ComponentGroup = ComponentGroup {
     version_command: ("e2e.test", &["--version"]),
 };
 
+/// AWS's own mock of its metadata service. No release has it.
+pub(super) const EC2_METADATA_MOCK: ComponentGroup = ComponentGroup {
+    name: "ec2-metadata-mock",
+    module: "github.com/aws/amazon-ec2-metadata-mock",
+    programs: &[define_program(
+        "ec2-metadata-mock",
+        "github.com/aws/amazon-ec2-metadata-mock/cmd/ec2-metadata-mock",
+        &[],
+    )],
+    tags: &[],
+    cgo_packages: None,
+    version_variable: None,
+    version_command: ("ec2-metadata-mock", &["--version"]),
+};
+
 /// Every group. The one that takes longest to build comes first.
 pub const COMPONENT_GROUPS: &[ComponentGroup] = &[
     ComponentGroup {

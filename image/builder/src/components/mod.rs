@@ -102,6 +102,14 @@ pub fn build_conformance_tests(cache: &Cache) -> Result<PathBuf> {
     build_with_default_kubernetes(cache, &groups::CONFORMANCE_TESTS)
 }
 
+/// Returns the program of AWS that mocks its metadata service. Builds it if the cache has none.
+///
+/// # Errors
+/// The build failed.
+pub fn build_ec2_metadata_mock(cache: &Cache) -> Result<PathBuf> {
+    Ok(build_with_default_kubernetes(cache, &groups::EC2_METADATA_MOCK)?.join("ec2-metadata-mock"))
+}
+
 fn build_with_default_kubernetes(cache: &Cache, group: &ComponentGroup) -> Result<PathBuf> {
     let kubernetes = find_kubernetes_version(None)?;
     build::build_group(cache, group, &kubernetes, &build::read_pinned_version(group, &kubernetes)?, false)

@@ -1,6 +1,7 @@
 //! `kubeboot boot`: sources → settings → facts → preflight → plan → execution. Every boot takes this path. On a
 //! machine that is set up the plan is empty, and only files that a power-off deletes are rendered again.
 
+pub mod cloud;
 mod context;
 #[cfg(test)]
 mod founder_tests;
@@ -69,7 +70,8 @@ pub fn run(_: &Args) -> Exit {
 fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, CommandError> {
     let is_first_attempt = !files::exists(&root.path(paths::READ_VOLUMES));
     late_volumes::record_volumes(root);
-    let config = match load_effective_config(root, reporter, AddressWait::Boot) {
+    let fetched = cloud::fetch_user_data(root, reporter, cloud::MetadataTimeouts::BOOT);
+    let config = match fetched.and_then(|()| load_effective_config(root, reporter, AddressWait::Boot)) {
         Ok(config) => config,
         Err(error) => {
             configure_event_device(root, reporter, sources::read_report_device(root).as_deref());
@@ -125,6 +127,9 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     render_kubernetes_files(root, reporter, &context)?;
     save_effective_settings(root, context.settings(), context.mtu)?;
     let _ = files::remove_file(&root.path(paths::LAST_ERROR));
+    if let Err(error) = sources::cloud::remove_answers(root) {
+        reporter.note(&format!("the copy of the user-data can't be removed: {error}. The next boot tries again"));
+    }
     start_unit(reporter, "kubeboot-node.target");
     reporter.emit(EventKind::Phase { name: "configured".into() });
     report_configuration(root, reporter, &context.goal);

@@ -6,6 +6,7 @@ mod backup;
 mod check;
 mod completion;
 mod etcd;
+mod guestinfo;
 mod init;
 mod inspection;
 mod issued_kubeconfig;
@@ -83,6 +84,9 @@ enum LocalCommand {
     /// Check whether the OS image works: kubeboot runs and /var is writable
     #[command(hide = true)]
     OsHealth(os_health::Args),
+    /// Print VMware's guestinfo for the boot
+    #[command(hide = true)]
+    Guestinfo,
     /// Show what a boot would make of user-data and other settings, on any machine
     Check(check::Args),
     /// Bootstrap a cluster on this machine
@@ -287,6 +291,7 @@ pub fn main() -> std::process::ExitCode {
             | LocalCommand::Images(_)
             | LocalCommand::Initrd(_)
             | LocalCommand::OsHealth(_)
+            | LocalCommand::Guestinfo
             | LocalCommand::Supervise(_)
             | LocalCommand::Slot(_),
         ) => log::start_service_log(),
@@ -342,6 +347,7 @@ fn run_local_command(command: LocalCommand) -> Exit {
         LocalCommand::Balancer(args) => balancer::run(&args),
         LocalCommand::Health(args) => health::run(&args),
         LocalCommand::OsHealth(args) => os_health::run(&args),
+        LocalCommand::Guestinfo => guestinfo::run(),
     }
 }
 

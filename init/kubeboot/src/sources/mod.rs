@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads volumes and downloads files")]
 
 mod check;
+pub mod cloud;
 mod download;
 pub mod esp_credentials;
 pub mod late_volumes;
@@ -103,6 +104,7 @@ fn gather_sources_with<M: AsRef<Path>>(
     let mut gathered = gather_boot_parameters(root);
     gathered.manual = read_source_file(&mut gathered, Source::Manual, &root.path(paths::MANUAL_SETTINGS));
     gather_volumes(&mut gathered, root, mount);
+    cloud::gather_answers(&mut gathered, root);
     gathered.baked = read_source_file(&mut gathered, Source::Baked, &root.path(paths::IMAGE_SETTINGS));
     gathered
 }

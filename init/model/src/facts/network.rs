@@ -91,6 +91,8 @@ pub enum NodeAddressError {
     NoAddress(String),
     /// No interface has the address in `node.ip`.
     NotAssigned(IpAddr),
+    /// No interface has an address in the subnet that `node.ip` names.
+    NoAddressInSubnet(Cidr),
     /// No interface has the pinned address any more, which the node has had since it was set up.
     PinnedAddressMissing(IpAddr),
     /// `node.ip` is not in the address family of `cluster.pod-cidr`, or other machines can't reach it.
@@ -106,6 +108,9 @@ impl fmt::Display for NodeAddressError {
                 write!(f, "the default route leads through {interface}, which has no usable address")
             }
             NodeAddressError::NotAssigned(ip) => write!(f, "node.ip is {ip}, which no interface has"),
+            NodeAddressError::NoAddressInSubnet(subnet) => {
+                write!(f, "node.ip is {subnet}, in which no interface has an address")
+            }
             NodeAddressError::PinnedAddressMissing(ip) => {
                 write!(f, "this node's address is {ip}, which no interface has any more")
             }
@@ -133,6 +138,9 @@ impl Facts {
                 None if settings.role == Some(Role::Worker) => {}
                 None => return Err(NodeAddressError::PinnedAddressMissing(pinned.address)),
             }
+        }
+        if let Some(subnet) = settings.node.ip_subnet {
+            return network.choose_address_in(subnet, settings).ok_or(NodeAddressError::NoAddressInSubnet(subnet));
         }
         match settings.node.ip {
             Some(ip) if ip.is_ipv4() != ipv4 || is_local_only(ip) => Err(NodeAddressError::Unusable(ip)),
@@ -182,6 +190,14 @@ impl Network {
         let has_address = |interface: &&Interface| interface.addresses.iter().any(|address| address.ip == ip);
         let interface = self.interfaces.iter().find(has_address)?;
         Some(NodeAddress { ip, interface: interface.name.clone(), mtu: interface.mtu })
+    }
+
+    /// Chooses the lowest address in a subnet, and prefers those that the network-config assigns. A wide subnet may
+    /// include the addresses that a running node has for its pods.
+    fn choose_address_in(&self, subnet: Cidr, settings: &Settings) -> Option<NodeAddress> {
+        let addresses = self.interfaces.iter().filter(|it| !is_node_internal(&it.name)).flat_map(|it| &it.addresses);
+        let usable = addresses.map(|address| address.ip).filter(|ip| subnet.contains(*ip) && !is_local_only(*ip));
+        self.find_address(usable.min_by_key(|ip| (!network_config::assigns_address(&settings.os.network, *ip), *ip))?)
     }
 
     /// Chooses an address of the default route's interface. `files` are those of the network-config: an address that
@@ -286,6 +302,24 @@ mod tests {
         facts.network = Fact::Known(network);
         let chosen = facts.node_address(&settings).expect("an address");
         assert_eq!((chosen.ip, chosen.interface.as_str(), chosen.mtu), (ip("192.168.7.9"), "eth1", 9000));
+    }
+
+    #[test]
+    fn subnet_selects_the_private_card() {
+        let (mut facts, mut settings, mut network) = (sample::facts(), sample::settings(), sample::network());
+        let subnet = sample::cidr("10.128.0.0/9");
+        settings.node.ip_subnet = Some(subnet);
+        let mut add_interface = |name: &str, address| {
+            let addresses = vec![InterfaceAddress { ip: ip(address), prefix: 32 }];
+            network.interfaces.push(Interface { name: name.into(), mtu: 1450, mac: String::new(), addresses });
+            facts.network = Fact::Known(network.clone());
+            facts.node_address(&settings)
+        };
+        assert_eq!(add_interface("cni0", "10.244.0.1"), Err(NodeAddressError::NoAddressInSubnet(subnet)));
+        let expected = NodeAddress { ip: ip("10.250.0.2"), interface: "eth1".into(), mtu: 1450 };
+        assert_eq!(add_interface("eth1", "10.250.0.2"), Ok(expected));
+        assert!(serde_json::json!(settings)["node"]["ip"].is_null(), "older releases read only an address there");
+        assert_eq!(crate::settings::pinned::flatten_settings(&settings)["node.ip"], "10.128.0.0/9");
     }
 
     #[test]

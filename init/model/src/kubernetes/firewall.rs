@@ -3,7 +3,7 @@
 //! flannel, match only these ports, and accept all other traffic.
 //!
 //! Also blocks machines outside the cluster from the addresses of pods and Services, to which a node would
-//! otherwise route.
+//! otherwise route. And it blocks pods from the metadata services of clouds, which tell the user-data.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -11,6 +11,8 @@ use std::net::IpAddr;
 use crate::kubernetes::{RenderContext, RenderedFile};
 use crate::ports;
 use crate::settings::NetworkBackend;
+use crate::settings::platform::MetadataAccess;
+use crate::sources::cloud;
 
 /// Path of the rules for `nft -f`. Loading the file again replaces the existing rules in one transaction.
 pub const RULES_PATH: &str = "/run/kubeboot/config/firewall.nft";
@@ -51,18 +53,26 @@ fn render_rules(context: &RenderContext<'_>) -> String {
     let chain = |hook: &str, rules: &str| {
         format!("  chain {hook} {{\n    type filter hook {hook} priority -10; policy accept;\n{rules}  }}\n")
     };
-    let forward = format!(
+    let mut forward = format!(
         "    # Nodes must not forward packets to these ports of other machines. Pods may use them among themselves.\n    \
          {kubeboot_ports} {family} daddr {pods} accept\n    \
          {kubeboot_ports} counter jump drop_pod_packets\n"
     );
     // A pod on the host's network may receive discovery queries. Clients accept answers only from the discovery
     // port.
-    let output = format!(
+    let mut output = format!(
         "    {kubeboot_ports} socket cgroupv2 level 1 \"{PODS_CGROUP}\" counter jump drop_pod_packets\n    \
          udp sport {} socket cgroupv2 level 1 \"{PODS_CGROUP}\" counter jump drop_pod_packets\n",
         ports::DISCOVERY
     );
+    // An upgrade must not cut off the storage drivers of a node whose settings nobody can change.
+    let access = context.settings.node.metadata_access.unwrap_or(MetadataAccess::All);
+    if access != MetadataAccess::All {
+        forward += &render_metadata_rules("");
+    }
+    if access == MetadataAccess::None {
+        output += &render_metadata_rules(&format!("socket cgroupv2 level 1 \"{PODS_CGROUP}\" "));
+    }
     format!(
         "# Made by kubeboot at each boot.\n\
          table inet kubeboot\n\
@@ -77,6 +87,17 @@ fn render_rules(context: &RenderContext<'_>) -> String {
         chain("forward", &forward),
         chain("output", &output),
     )
+}
+
+/// Renders the rules that drop connections to metadata services, for the senders that `condition` selects. They apply
+/// on every machine, because clouds that kubeboot does not know use the same address. The addresses also serve DNS and
+/// NTP, and Azure's load balancers probe pods from one of them, so port 53, UDP and replies pass.
+fn render_metadata_rules(condition: &str) -> String {
+    let render_rule = |address: IpAddr| {
+        let destination = format!("{} daddr {address} tcp dport != 53", nftables_family(address));
+        format!("    {destination} ct direction original {condition}counter jump drop_pod_packets\n")
+    };
+    cloud::list_metadata_addresses().into_iter().map(render_rule).collect()
 }
 
 /// Renders the chain that drops packets from machines outside the cluster to the addresses of pods and Services.

@@ -81,6 +81,7 @@ pub(super) fn check_node_address(context: &CheckContext) -> CheckOutcome {
                 if first.metric == second.metric
                     && first.interface != second.interface
                     && context.settings.node.ip.is_none()
+                    && context.settings.node.ip_subnet.is_none()
                     && facts.pinned.is_none() =>
             {
                 warning(
@@ -135,6 +136,7 @@ fn suggest_address_fix(problem: &NodeAddressError, family: &str) -> String {
             "connect a network with DHCP, give an {family} address by ip= on the kernel command line, or choose one with node.ip="
         ),
         NodeAddressError::NotAssigned(_) => "correct node.ip, or give the machine that address".to_owned(),
+        NodeAddressError::NoAddressInSubnet(_) => "correct node.ip, or connect the machine to that subnet".to_owned(),
         NodeAddressError::Unusable(_) => {
             format!("set node.ip to an {family} address of this machine that other machines reach")
         }

@@ -122,6 +122,15 @@ pub const KEYS: &[SettingKey] = &[
         example: "volume:backup/cluster.tar",
     },
     SettingKey {
+        name: "metadata-service",
+        value_type: ValueType::Text,
+        expected: "auto or none",
+        default: "auto",
+        doc: "Whether a new machine asks its [cloud or VMware](clouds.md) for user-data. With `none` it sends nothing, \
+              not even the report that Azure waits for.",
+        example: "none",
+    },
+    SettingKey {
         name: "cluster.pod-cidr",
         value_type: ValueType::Text,
         expected: "an address block such as 10.244.0.0/16",
@@ -148,9 +157,10 @@ pub const KEYS: &[SettingKey] = &[
     SettingKey {
         name: "node.ip",
         value_type: ValueType::Text,
-        expected: "an IP address such as 192.168.1.10",
+        expected: "an IP address such as 192.168.1.10, or a subnet such as 192.168.1.0/24",
         default: "the source address of the default route",
-        doc: "The node's address. It is pinned at the first boot; a worker that has lost it takes another.",
+        doc: "The node's address, or the subnet in which the machine has it. The address is pinned at the first boot; a \
+              worker that has lost it takes another.",
         example: "192.168.1.10",
     },
     SettingKey {
@@ -168,6 +178,15 @@ pub const KEYS: &[SettingKey] = &[
         default: "none: a lone control plane runs pods",
         doc: "Taints of the node.",
         example: "node-role.kubernetes.io/control-plane:NoSchedule",
+    },
+    SettingKey {
+        name: "node.metadata-access",
+        value_type: ValueType::Text,
+        expected: "none, host-network or all",
+        default: "none; a node that was set up before this setting existed keeps `all`",
+        doc: "Which pods of this node reach the cloud's [metadata service](clouds.md#pods-and-the-metadata-service), \
+              which tells the user-data and its token.",
+        example: "host-network",
     },
     SettingKey {
         name: "api.extra-sans",

@@ -11,6 +11,7 @@ mod inputs;
 pub mod keys;
 mod origin;
 pub mod pinned;
+pub mod platform;
 pub mod redaction;
 pub mod shared;
 pub mod syntax;
@@ -65,6 +66,9 @@ pub struct Settings {
     /// `restore`: the backup from which a founder takes its cluster, as `volume:LABEL/PATH`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<String>,
+    /// `metadata-service`; none means `auto`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_service: Option<platform::MetadataServiceMode>,
     /// `cluster.*`
     pub cluster: ClusterSettings,
     /// `node.*`
@@ -99,8 +103,9 @@ impl Default for Settings {
             report: None,
             log_level: Vec::new(),
             restore: None,
+            metadata_service: None,
             cluster: ClusterSettings::default(),
-            node: NodeSettings::default(),
+            node: NodeSettings { metadata_access: Some(platform::MetadataAccess::None), ..NodeSettings::default() },
             api: ApiSettings::default(),
             network: NetworkSettings { backend: NetworkBackend::Vxlan, mtu: None, allow_from: Vec::new() },
             proxy_mode: KubeProxyMode::Nftables,
@@ -137,6 +142,12 @@ impl Default for ClusterSettings {
 pub struct NodeSettings {
     /// `node.ip`; none means the source address of the default route.
     pub ip: Option<IpAddr>,
+    /// `node.ip`, if it is a subnet. Older releases accept only an address in the field `ip`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_subnet: Option<Cidr>,
+    /// `node.metadata-access`. It is missing on a node that an older release set up, whose pods keep their access.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_access: Option<platform::MetadataAccess>,
     /// `node.labels`
     pub labels: BTreeMap<String, String>,
     /// `node.taints`, each `key[=value]:Effect`.

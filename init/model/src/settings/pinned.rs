@@ -166,6 +166,9 @@ pub fn flatten_settings(settings: &Settings) -> BTreeMap<String, Value> {
             }
         }
     }
+    if let Some(subnet) = out.remove("node.ip-subnet") {
+        out.insert("node.ip".to_owned(), subnet);
+    }
     out
 }
 

@@ -10,6 +10,7 @@ use crate::certificates::admin::{AdminKey, AdminKeyError};
 use crate::settings::diagnostics::{SettingError, SettingWarning, quote_input};
 use crate::settings::inputs::InputValue;
 use crate::settings::keys::{self, SettingKey, ValueType};
+use crate::settings::platform::{MetadataAccess, MetadataServiceMode};
 use crate::settings::redaction::{contains_private_key, contains_token};
 use crate::settings::{
     ApiSettings, Cidr, ClusterSettings, EgressSettings, Inputs, KubeProxyMode, NetworkBackend, NetworkSettings,
@@ -172,6 +173,9 @@ impl Validator {
             report: self.parse_report(),
             log_level: self.parse_list("log-level", syntax::is_log_level),
             restore: self.parse_text("restore", |text| text.parse::<VolumeFile>().is_ok()),
+            metadata_service: self
+                .single_text(MetadataServiceMode::KEY)
+                .map(|_| self.parse_choice(MetadataServiceMode::KEY, &MetadataServiceMode::CHOICES)),
             cluster: self.parse_cluster(),
             node: self.parse_node(),
             api: ApiSettings { extra_sans: self.parse_list("api.extra-sans", syntax::is_san) },
@@ -407,8 +411,12 @@ impl Validator {
     fn parse_node(&mut self) -> NodeSettings {
         let is_usable = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast();
         let is_label = |name: &str, value: &str| syntax::is_label_key(name) && syntax::is_label_value(value);
+        let subnet = self.single_text("node.ip").and_then(|text| text.parse::<Cidr>().ok());
+        let ip_subnet = subnet.filter(|subnet| is_usable(&subnet.address));
         NodeSettings {
-            ip: self.parse_value("node.ip", is_usable),
+            ip: if ip_subnet.is_some() { None } else { self.parse_value("node.ip", is_usable) },
+            ip_subnet,
+            metadata_access: Some(self.parse_choice("node.metadata-access", &MetadataAccess::CHOICES)),
             labels: keep_last_values(self.parse_map("node.labels", is_label)),
             taints: self.parse_list("node.taints", syntax::is_taint),
         }
@@ -468,6 +476,10 @@ impl Validator {
         } else if pods.overlaps(&services) {
             let expected = format!("a block that does not overlap {other_key}, which is {other}");
             self.add_error(key, &cidr.to_string(), &expected);
+        }
+        if let Some(subnet) = settings.node.ip_subnet.filter(|it| it.address.is_ipv4() != pods.address.is_ipv4()) {
+            let expected = format!("a subnet of the same family as cluster.pod-cidr, which is {pods}");
+            self.add_error("node.ip", &subnet.to_string(), &expected);
         }
         if let Some(ip) = settings.node.ip {
             if ip.is_ipv4() != pods.address.is_ipv4() {

@@ -2,6 +2,7 @@
 //!
 //! `kubeboot::sources` reads the bytes, up to a limit. This module has no side effects.
 
+pub mod cloud;
 mod cloud_config;
 mod command_line;
 mod credentials;

@@ -1,0 +1,131 @@
+//! Gets the user-data of a new machine from its cloud, or from VMware. A node has pinned its settings and asks nobody.
+
+use std::time::Duration;
+
+use model::console_text::ErrorReport;
+use model::exit::Exit;
+use model::paths;
+use model::settings::platform::is_metadata_service_off;
+use model::sources::parse_sources;
+use model::timeline::StepOutcome;
+
+use crate::boot::{BootReporter, CommandError, build_setup_error};
+use crate::sources::cloud::{self, Cloud, azure, guestinfo};
+use crate::sources::gather_sources;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, systemd, wait};
+
+/// The time limits for a platform's answers.
+#[derive(Debug, Clone, Copy)]
+pub struct MetadataTimeouts {
+    /// For one request.
+    pub request: Duration,
+    /// How long a boot repeats its requests before it reports the error. The network comes up during this time.
+    pub retries: Duration,
+    /// Between attempts. Azure allows five requests a second.
+    pub pause: Duration,
+}
+
+impl MetadataTimeouts {
+    pub const BOOT: Self = MetadataTimeouts {
+        request: Duration::from_secs(30),
+        retries: Duration::from_secs(120),
+        pause: Duration::from_secs(1),
+    };
+}
+
+/// Stores the platform's answers, so that they are among the sources. Does nothing on a node, and on a machine whose
+/// firmware names no such platform.
+///
+/// # Errors
+/// It is unknown whether the machine has user-data. systemd repeats the boot then: to go on would pin wrong settings.
+pub fn fetch_user_data(
+    root: &SystemRoot,
+    reporter: &mut BootReporter,
+    timeouts: MetadataTimeouts,
+) -> Result<(), CommandError> {
+    let cloud = cloud::detect_cloud(root);
+    if files::exists(&root.path(paths::PINNED_SETTINGS)) || cloud.is_none() && !guestinfo::is_vmware(root) {
+        return Ok(());
+    }
+    let sources = gather_sources(root);
+    if is_metadata_service_off(&parse_sources(&sources)) {
+        return Ok(());
+    }
+    // The answers to an earlier attempt of this boot are a volume too.
+    if sources.volumes.is_empty() {
+        match cloud {
+            Some(cloud) => ask_metadata_service(root, reporter, cloud, timeouts)?,
+            None => ask_vmware(root, reporter, timeouts)?,
+        }
+    }
+    // Azure's deadline may end before a joining machine has found its cluster, so the report does not wait for that.
+    if cloud == Some(Cloud::Azure) {
+        let step = "report to Azure that the machine has started";
+        retry_step(reporter, step, timeouts, || azure::report_ready(timeouts.request))?;
+    }
+    Ok(())
+}
+
+fn ask_metadata_service(
+    root: &SystemRoot,
+    reporter: &mut BootReporter,
+    cloud: Cloud,
+    timeouts: MetadataTimeouts,
+) -> Result<(), CommandError> {
+    let fetch = || match cloud::fetch_files(root, cloud, timeouts.request) {
+        // A config drive may appear late, in a network without the service.
+        Err(_) if !gather_sources(root).volumes.is_empty() => Ok(None),
+        result => result.map(Some),
+    };
+    let Some(answers) = retry_step(reporter, &format!("read the metadata of {cloud}"), timeouts, fetch)? else {
+        return Ok(());
+    };
+    if let Some(note) = &answers.note {
+        reporter.note(note);
+    }
+    if answers.user_data.is_none() {
+        reporter.note(&format!("{cloud} gives this machine no user-data"));
+    }
+    cloud::store_answers(root, answers).map_err(build_setup_error)
+}
+
+fn ask_vmware(root: &SystemRoot, reporter: &mut BootReporter, timeouts: MetadataTimeouts) -> Result<(), CommandError> {
+    let (step, start) = ("read VMware's guestinfo", clock::monotonic());
+    let answers = guestinfo::fetch_files(timeouts.request)
+        .map_err(|error| build_error(step, error.to_string(), "correct the VM's guestinfo variables,"))?;
+    let Some(answers) = answers else {
+        reporter.note("VMware's guestinfo has no user-data, or the hypervisor does not offer it");
+        return Ok(());
+    };
+    reporter.report_step(step, StepOutcome::Done, clock::monotonic().saturating_sub(start));
+    cloud::store_answers(root, answers).map_err(build_setup_error)
+}
+
+fn retry_step<T>(
+    reporter: &mut BootReporter,
+    step: &str,
+    timeouts: MetadataTimeouts,
+    attempt: impl Fn() -> Result<T, HostError>,
+) -> Result<T, CommandError> {
+    systemd::notify_status(&format!("waiting to {step}"));
+    let start = clock::monotonic();
+    let fix = "check the machine's user-data, and that its network has DHCP and reaches the metadata service,";
+    let value = wait::wait_until(step, timeouts.retries, timeouts.pause, || attempt().map_err(|it| it.to_string()))
+        .map_err(|timeout| build_error(step, timeout.last_seen, fix))?;
+    reporter.report_step(step, StepOutcome::Done, clock::monotonic().saturating_sub(start));
+    Ok(value)
+}
+
+fn build_error(step: &str, reason: String, fix: &str) -> CommandError {
+    CommandError {
+        exit: Exit::Failure,
+        report: ErrorReport {
+            summary: "The exchange with this machine's platform failed".to_owned(),
+            reasons: vec![format!("can't {step}: {reason}")],
+            state: "No settings were saved.".to_owned(),
+            fix: vec![fix.to_owned(), "or give the settings in another way, with metadata-service=none.".to_owned()],
+        },
+    }
+}

@@ -1,0 +1,91 @@
+//! Microsoft Azure. *User data* comes from the instance metadata service. *Custom data* is on a CD, which Azure ejects
+//! when the machine reports to the wire server that it is ready.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use roxmltree::{Document, Node, ParsingOptions};
+
+use crate::sources::cloud::{
+    LINK_LOCAL_ADDRESS, MetadataError, MetadataRequest, MetadataService, PlatformFiles, Provider, decode_value,
+    render_meta_data,
+};
+use crate::sources::{SecretBytes, VolumeLayout};
+
+/// The address for [`report_ready`]. It is the same in all regions.
+pub const WIRE_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16));
+/// The file on the CD that [`parse_custom_data`] reads.
+pub const PROVISIONING_FILE: &str = "ovf-env.xml";
+const GOAL_STATE_PATH: &str = "/machine/?comp=goalstate";
+/// Most nodes of an XML document. This also limits how deep they are nested.
+const MAX_XML_NODES: u32 = 2000;
+
+pub(super) const PROVIDER: Provider = Provider {
+    name: "Azure",
+    // Vendor and product are those of every Hyper-V machine.
+    matches: |dmi| dmi.chassis_asset_tag == "7783-7084-3265-9085-8269-3286-77",
+    addresses: &[LINK_LOCAL_ADDRESS],
+    other_addresses: &[WIRE_SERVER],
+    layout: VolumeLayout::NoCloud,
+    fetch: fetch_files,
+};
+
+fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataError> {
+    let instance = service.get_json("/metadata/instance?api-version=2021-08-01", &[("Metadata", "true")])?;
+    let compute = &instance["compute"];
+    let names = [&compute["osProfile"]["computerName"], &compute["name"]];
+    let name = names.into_iter().filter_map(|name| name.as_str()).find(|name| !name.is_empty());
+    let keys = compute["publicKeys"].as_array().into_iter().flatten().filter_map(|key| key["keyData"].as_str());
+    Ok(PlatformFiles {
+        user_data: decode_value("userData", compute["userData"].as_str(), "base64")?,
+        meta_data: render_meta_data(name, keys),
+        ..PlatformFiles::default()
+    })
+}
+
+/// Returns the custom data in [`PROVISIONING_FILE`], if it has any.
+///
+/// # Errors
+/// The file has another format.
+pub fn parse_custom_data(file: &[u8]) -> Result<Option<SecretBytes>, MetadataError> {
+    let document = parse_xml(PROVISIONING_FILE, file)?;
+    let settings = find_element(document.root_element(), "ProvisioningSection/LinuxProvisioningConfigurationSet")
+        .ok_or_else(|| MetadataError::malformed(PROVISIONING_FILE, "the configuration of a Linux machine"))?;
+    decode_value("CustomData", find_element(settings, "CustomData").and_then(|node| node.text()), "base64")
+}
+
+/// Tells the wire server that the machine has started. Without this report, Azure declares its creation failed.
+///
+/// # Errors
+/// A request got no answer, or an unexpected one: 410 if the goal state has changed since it was read.
+pub fn report_ready(wire_server: &dyn MetadataService) -> Result<(), MetadataError> {
+    let (version, agent) = (("x-ms-version", "2012-11-30"), ("x-ms-agent-name", "kubeboot"));
+    let goal_state = wire_server.get(GOAL_STATE_PATH, &[version, agent])?;
+    let goal_state = parse_xml(GOAL_STATE_PATH, &goal_state)?;
+    let read_escaped = |path| {
+        let text = find_element(goal_state.root_element(), path).and_then(|node| node.text());
+        text.map(|text| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"))
+            .ok_or_else(|| MetadataError::malformed(GOAL_STATE_PATH, "a complete goal state"))
+    };
+    let body = &format!(
+        "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
+         <Health><GoalStateIncarnation>{}</GoalStateIncarnation><Container><ContainerId>{}</ContainerId>\
+         <RoleInstanceList><Role><InstanceId>{}</InstanceId><Health><State>Ready</State></Health></Role>\
+         </RoleInstanceList></Container></Health>",
+        read_escaped("Incarnation")?,
+        read_escaped("Container/ContainerId")?,
+        read_escaped("Container/RoleInstanceList/RoleInstance/InstanceId")?,
+    );
+    let headers = &[version, agent, ("Content-Type", "text/xml; charset=utf-8")];
+    wire_server.exchange(&MetadataRequest { method: "POST", path: "/machine?comp=health", headers, body }).map(drop)
+}
+
+fn parse_xml<'a>(name: &str, bytes: &'a [u8]) -> Result<Document<'a>, MetadataError> {
+    let options = ParsingOptions { nodes_limit: MAX_XML_NODES, ..ParsingOptions::default() };
+    let document = str::from_utf8(bytes).ok().and_then(|text| Document::parse_with_options(text, options).ok());
+    document.ok_or_else(|| MetadataError::malformed(name, "XML"))
+}
+
+/// Follows a path of element names, whatever their namespaces.
+fn find_element<'a, 'text>(start: Node<'a, 'text>, path: &str) -> Option<Node<'a, 'text>> {
+    path.split('/').try_fold(start, |node, name| node.children().find(|child| child.tag_name().name() == name))
+}

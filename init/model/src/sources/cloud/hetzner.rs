@@ -1,0 +1,39 @@
+//! Hetzner Cloud. Its vendor-data sets up Hetzner's own images, and is not read.
+
+use serde_json::Value;
+
+use crate::settings::Source;
+use crate::sources::cloud::{
+    LINK_LOCAL_ADDRESS, MetadataError, MetadataService, PlatformFiles, Provider, parse_yaml_object, render_json,
+    render_meta_data,
+};
+use crate::sources::{VolumeLayout, network};
+
+pub(super) const PROVIDER: Provider = Provider {
+    name: "Hetzner Cloud",
+    // Hetzner also has dedicated servers, which have no metadata service.
+    matches: |dmi| dmi.sys_vendor == "Hetzner" && dmi.product_name == "vServer",
+    addresses: &[LINK_LOCAL_ADDRESS],
+    other_addresses: &[],
+    layout: VolumeLayout::NoCloud,
+    fetch: fetch_files,
+};
+
+const METADATA_PATH: &str = "/hetzner/v1/metadata";
+
+fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataError> {
+    let metadata = parse_yaml_object(METADATA_PATH, &service.get(METADATA_PATH, &[])?)?;
+    let keys = metadata["public-keys"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    // The network-config adds only IPv6 to what DHCP gives, and no user can correct it. So an error stops no boot.
+    let network_config = metadata.get("network-config").map(render_json);
+    let problem = network_config.as_ref().and_then(|bytes| {
+        network::parse_network_config(Source::UserData { file: METADATA_PATH.to_owned() }, bytes).problems.pop()
+    });
+    Ok(PlatformFiles {
+        user_data: service.get_optional("/hetzner/v1/userdata", &[])?,
+        meta_data: render_meta_data(metadata["hostname"].as_str(), keys),
+        network_config: network_config.filter(|_| problem.is_none()),
+        vendor_data: None,
+        note: problem.map(|problem| format!("the machine uses only DHCP, and has no IPv6 address: {problem}")),
+    })
+}
