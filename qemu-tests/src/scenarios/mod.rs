@@ -6,6 +6,7 @@ mod admin;
 mod attacks;
 mod bad_input;
 mod bootstrap;
+mod clouds;
 mod consoles;
 mod control_planes;
 mod damage;
@@ -135,6 +136,15 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/kubeboot/src/machine/console",
             "init/kubeboot/src/boot/initrd/emergency",
             "image/builder/src/bios_notice",
+        ],
+    ),
+    group(
+        clouds::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/clouds",
+            "init/kubeboot/src/boot/cloud",
+            "init/kubeboot/src/sources/cloud/",
+            "init/model/src/sources/cloud/",
         ],
     ),
     group(attacks::SCENARIOS, &["qemu-tests/src/scenarios/attacks", "init/model/src/kubernetes"]),
