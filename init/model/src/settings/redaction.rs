@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 /// Shortest run of letters and digits that counts as a generated key or password, in characters.
 const MIN_RANDOM_CHARS: usize = 32;
+/// The six groups of the shortest token, with their hyphens.
+const SEED_BODY_CHARS: usize = 35;
 
 /// Returns the kind of secret that a text contains, completing "found …", or none if the text may be shown.
 pub fn detect_secret(text: &str) -> Option<&'static str> {
@@ -20,27 +22,58 @@ pub fn contains_private_key(text: &str) -> bool {
     text.contains("PRIVATE KEY")
 }
 
-/// Returns whether a text contains a token, even a mistyped one: `kb1s-`, `kb1c-` or `kb1w-` and five more characters,
-/// or a token's groups in capitals and digits.
+/// Returns whether a text contains a token, even a mistyped one: its prefix and a first group, or its groups in capitals
+/// and digits.
 pub fn contains_token(text: &str) -> bool {
-    if text.split(|c: char| c != '-' && !c.is_ascii_uppercase() && !c.is_ascii_digit()).any(contains_token_groups) {
+    let mut capitals = text.split(|c: char| c != '-' && !c.is_ascii_uppercase() && !c.is_ascii_digit());
+    if capitals.any(|run| split_words(run).windows(5).any(|parts| parts.iter().all(|part| is_group(part)))) {
         return true;
     }
     let text: String = text.chars().filter(|c| !c.is_whitespace()).flat_map(char::to_lowercase).collect();
     text.match_indices("kb").any(|(start, _)| {
         let mut rest = text[start + 2..].chars();
-        let version = rest.next().is_some_and(|c| c.is_ascii_digit() || matches!(c, 'l' | 'i'));
-        let kind = rest.next().is_some_and(|c| matches!(c, 's' | 'c' | 'w'));
-        let separator = rest.next().is_some_and(|c| !c.is_alphanumeric() && c != '.' && c != '…');
-        version && kind && separator && rest.take(5).filter(char::is_ascii_alphanumeric).count() == 5
+        match (rest.next(), rest.next(), rest.next()) {
+            (Some(version @ ('0'..='9' | 'l' | 'i')), Some('s' | 'c' | 'w'), Some(separator))
+                if !separator.is_alphanumeric() && !matches!(separator, '.' | '…') =>
+            {
+                is_token_body(version, &rest.take_while(|c| *c != '.').take(SEED_BODY_CHARS).collect::<String>())
+            }
+            _ => false,
+        }
     })
+}
+
+/// Tells what follows a token's prefix from the rest of a name such as `kb8s-master`. `body` is in lower case.
+fn is_token_body(version: char, body: &str) -> bool {
+    let parts = split_words(body);
+    let first = parts.first().copied().unwrap_or_default();
+    // A group may be pronounceable by chance, but tokens lack these letters.
+    let is_name = is_word(first) && (first.len() > 5 || first.contains(['i', 'l', 'o', 'u']));
+    let has_whole_body = first.len() >= 25 || parts.iter().filter(|part| is_group(part)).count() >= 4;
+    has_whole_body || matches!(version, '1' | 'l' | 'i') && first.len() >= 5 && !is_name
 }
 
 /// Returns whether a text contains a token's groups of five characters, without the token's prefix.
 fn contains_token_groups(text: &str) -> bool {
-    let is_group = |part: &&str| part.len() == 5 && part.bytes().all(|b| b.is_ascii_alphanumeric());
-    let parts: Vec<&str> = text.split(|c: char| !c.is_alphanumeric()).collect();
-    parts.windows(5).any(|parts| parts.iter().all(is_group))
+    // Nobody types a token with dots, so fewer words are enough to make it a DNS name.
+    let words_of_name = if text.contains('.') && text.matches('-').count() < 4 { 3 } else { 5 };
+    split_words(text).windows(5).any(|parts| {
+        parts.iter().all(|part| is_group(part)) && parts.iter().filter(|part| is_word(part)).count() < words_of_name
+    })
+}
+
+fn split_words(text: &str) -> Vec<&str> {
+    text.split(|c: char| !c.is_alphanumeric()).collect()
+}
+
+fn is_group(part: &str) -> bool {
+    part.len() == 5 && part.bytes().all(|b| b.is_ascii_alphanumeric())
+}
+
+/// Returns whether a part looks as if a person chose it: letters with a vowel, and perhaps a number after them.
+fn is_word(part: &str) -> bool {
+    let letters = part.trim_end_matches(|c: char| c.is_ascii_digit()).to_ascii_lowercase();
+    letters.len() >= 3 && letters.bytes().all(|b| b.is_ascii_lowercase()) && letters.contains(['a', 'e', 'i', 'o', 'u'])
 }
 
 /// Returns whether a text contains a long run of digits and of letters in both cases. ssh public keys, which begin with
@@ -107,6 +140,25 @@ mod tests {
     }
 
     #[test]
+    fn mistyped_tokens_in_lower_case_are_never_taken_for_names() {
+        for number in 1..2000_u128 {
+            let secret = number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).to_be_bytes();
+            let token = Seed::new(secret).to_text().to_lowercase();
+            let (without_hyphens, shortened) = (token[5..].replace('-', ""), &token[6..]);
+            for written in [
+                token.replacen("kb1", "kb2", 1),
+                token.replace('0', "o").replace('1', "l"),
+                token[..16].to_owned(),
+                format!("kb1s-{without_hyphens}"),
+                format!("kb1s-{shortened}"),
+            ] {
+                assert!(contains_token(&written), "{written}");
+            }
+            assert!(detect_secret(&token[5..]).is_some(), "{token}");
+        }
+    }
+
+    #[test]
     fn ordinary_names_are_not_detected_as_secrets() {
         for plain in [
             "kb1s-…",
@@ -114,6 +166,15 @@ mod tests {
             "cp-1.example.org",
             "kb1c.example.org",
             "kbps-limit",
+            "kb8s-master",
+            "KB8S-NODE1",
+            "ann@kb8s-admin",
+            "kb3s-md-0-7f9c6d8b5x-x2k4p",
+            "kb1c-worker2",
+            "kbis-node1",
+            "kube1.infra.stage.acme1.local",
+            "k8s01.infra.stage.acme1.local",
+            "stage-nodes-group-alpha-three",
             "stage-nodes-group-alpha",
             "grün-früh-spät-süd1-süd2",
             "0123456789abcdef0123456789abcdef",
