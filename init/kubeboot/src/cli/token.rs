@@ -11,7 +11,7 @@ use model::console_text::ColorMode;
 use model::console_text::tokens::{self, TokenSet};
 use model::exit::Exit;
 use model::release::timestamp::Timestamp;
-use model::settings::{Role, is_host};
+use model::settings::{Role, is_host, normalize_host};
 use model::token::{JoinToken, NodeRole, Seed, Token};
 use protocol::admin::AdminRequest;
 use protocol::admin::request::{Base64Bytes, MAX_TTL, is_token_id};
@@ -296,9 +296,10 @@ fn parse_token_id(id: &str) -> Result<&str, (&'static str, &'static str)> {
 
 /// Parses the value of `--join`.
 fn parse_join_address(text: &str) -> Result<String, String> {
-    match is_host(text) {
+    let text = normalize_host(text);
+    match is_host(&text) {
         true if text.ends_with(":6443") => Err("6443 is the API server's port; machines join on 7440".to_owned()),
-        true => Ok(text.to_owned()),
+        true => Ok(text),
         false => Err("expected a host name or an address, with or without a port".to_owned()),
     }
 }

@@ -14,6 +14,7 @@ pub mod pinned;
 pub mod platform;
 pub mod redaction;
 pub mod shared;
+mod spelling;
 pub mod syntax;
 mod validate;
 
@@ -25,6 +26,7 @@ pub use diagnostics::{SettingError, SettingWarning, quote_input};
 pub use inputs::{Fragment, InputValue, Inputs, OsFragment, SourcedValue};
 pub use origin::{Origin, Source};
 use serde::{Deserialize, Serialize};
+pub use spelling::normalize_host;
 pub use syntax::{
     LOG_MODULES, is_dns_name, is_host, is_pem_certificate, is_url, mask_url_credentials, normalize_node_name,
     parse_seconds, split_ssh_keys, url_has_credentials,

@@ -52,6 +52,7 @@ pub fn parse_report_device(inputs: Inputs) -> Option<String> {
 
 /// Validates merged inputs. Returns every error at once, those of the sources first.
 pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<SettingError>> {
+    crate::settings::spelling::normalize_spellings(&mut inputs);
     let mut validator = Validator { values: inputs.values, problems: inputs.problems };
     validator.reject_misplaced_tokens();
     let token = validator.parse_token();
