@@ -8,7 +8,8 @@ use crate::facts::{Fact, Facts, Network, NetworkdLink};
 use crate::settings::{NetworkdFile, Settings};
 
 /// What the image configures for every network card anyway. A file with nothing else in it may stay unused.
-const IMAGE_DEFAULTS: [(&str, &str); 8] = [
+const IMAGE_DEFAULTS: [(&str, &str); 10] = [
+    ("ClientIdentifier", "mac"),
     ("DHCP", "ipv4"),
     ("DHCP", "ipv6"),
     ("DHCP", "yes"),
@@ -17,6 +18,8 @@ const IMAGE_DEFAULTS: [(&str, &str); 8] = [
     ("UseDomains", "yes"),
     ("UseMTU", "yes"),
     ("RequiredForOnline", "no"),
+    // Not the image's metric, but that of each entry that asks for none.
+    ("RouteMetric", "100"),
 ];
 
 /// Parses the `key=value` lines of all sections, and returns each with its section.
@@ -30,9 +33,12 @@ fn parse_lines(file: &NetworkdFile) -> impl Iterator<Item = (&str, &str, &str)> 
     })
 }
 
-/// Reads the keys and values of `[Match]`, by which a file selects its network card.
+/// Reads the keys and values of `[Match]`, by which a file selects its network card. `Kind` only excludes virtual
+/// interfaces.
 pub fn read_match_section(file: &NetworkdFile) -> impl Iterator<Item = (&str, &str)> {
-    parse_lines(file).filter(|(section, ..)| *section == "Match").map(|(_, key, value)| (key, value))
+    parse_lines(file)
+        .filter(|(section, key, _)| *section == "Match" && *key != "Kind")
+        .map(|(_, key, value)| (key, value))
 }
 
 /// Static addresses with their prefixes, as text.

@@ -106,7 +106,7 @@ fn file_matches_link(file: &NetworkdFile, link: &NetworkdLink) -> bool {
     let mut is_selected = false;
     for (name, value) in read_match_section(file) {
         let matches = match name {
-            "MACAddress" => value.eq_ignore_ascii_case(&link.mac),
+            "MACAddress" => value.split(' ').any(|mac| mac.eq_ignore_ascii_case(&link.mac)),
             "Name" => matches_glob(value.as_bytes(), link.name.as_bytes()),
             _ => continue,
         };

@@ -64,6 +64,8 @@ pub struct Fragment {
     pub unsupported_documents: Vec<SettingError>,
     /// Files that have not been downloaded.
     pub remote_files: Vec<RemoteFile>,
+    /// The size of all documents and files that were unpacked from the source.
+    pub unpacked_bytes: usize,
 }
 
 impl Fragment {
@@ -78,6 +80,7 @@ impl Fragment {
             not_applied: Vec::new(),
             unsupported_documents: Vec::new(),
             remote_files: Vec::new(),
+            unpacked_bytes: 0,
         }
     }
 

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::settings::{Origin, Settings, Source, ValidatedSettings, quote_input};
+use crate::sources::network::is_same_network;
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +124,7 @@ pub fn find_differences(
         .filter(|(key, origin)| {
             key.as_str() != crate::settings::keys::TOKEN_KEY && find_unpinned_key(key, origin).is_none()
         })
+        .filter(|(key, _)| *key != "os.network" || !is_same_network(&pinned.settings.os.network, &now.os.network))
         .filter_map(|(key, origin)| {
             let [pinned, now] =
                 [&pinned_values, &new_values].map(|values| values.get(key).cloned().unwrap_or_default());

@@ -9,9 +9,9 @@ use crate::settings::file_policy::{self, FileRejection};
 use crate::settings::redaction::redact_name;
 use crate::settings::{EtcFile, Fragment, Origin, SettingError, keys, split_ssh_keys};
 use crate::sources::tree::{DocumentNode, DocumentValue};
-use crate::sources::{MAX_SOURCE_BYTES, gzip, schema};
+use crate::sources::{MAX_SOURCE_BYTES, gzip, network, schema};
 
-/// Most entries of a list that are read.
+/// Most entries of a list.
 pub const MAX_ENTRIES: usize = 256;
 
 /// Adds a cloud-config document to the fragment.
@@ -39,10 +39,7 @@ pub fn read_cloud_config(fragment: &mut Fragment, node: &DocumentNode) {
             "user" => read_user(fragment, value),
             "write_files" => read_write_files(fragment, value),
             "ntp" => read_ntp(fragment, value),
-            "network" if value.get("config").and_then(DocumentNode::as_text) != Some("disabled") => {
-                reject_network_config(fragment, "network", Origin::at_line(&fragment.source, value.line));
-            }
-            "network" => fragment.add_not_applied(key),
+            "network" => check_misplaced_network(fragment, key, value),
             other => match other.strip_prefix("kubeboot.") {
                 Some(name) => schema::read_setting(fragment, name, value),
                 None => read_unsupported_key(fragment, other, value),
@@ -80,6 +77,14 @@ fn read_unsupported_key(fragment: &mut Fragment, key: &str, value: &DocumentNode
     fragment.problems.push(problem);
 }
 
+/// Handles a network configuration outside the file `network-config`.
+pub fn check_misplaced_network(fragment: &mut Fragment, key: &str, node: &DocumentNode) {
+    match network::asks_only_for_dhcp(node) {
+        true => fragment.add_not_applied(key),
+        false => reject_network_config(fragment, key, Origin::at_line(&fragment.source, node.line)),
+    }
+}
+
 /// Rejects network configuration in an unsupported place. If it were ignored, the machine would keep another address
 /// for good.
 pub fn reject_network_config(fragment: &mut Fragment, key: &str, origin: Origin) {
@@ -93,6 +98,16 @@ fn add_error(fragment: &mut Fragment, key: &str, node: &DocumentNode, expected: 
     fragment
         .problems
         .push(SettingError::unexpected(Origin::at_line(&fragment.source, node.line), actual, expected).with_key(key));
+}
+
+/// Reports a list that is too long, once. `origin` is that of its first entry.
+fn reject_long_list(fragment: &mut Fragment, key: &str, origin: Origin, entries: &str) {
+    let (actual, expected) = (format!("too many {entries}"), format!("at most {MAX_ENTRIES}"));
+    let problem =
+        SettingError::unexpected(origin, actual, expected).with_key(key).with_fix(format!("remove some {entries}"));
+    if fragment.problems.last() != Some(&problem) {
+        fragment.problems.push(problem);
+    }
 }
 
 /// Takes the first label as the host name. cloud-init also treats a name with dots as the full name.
@@ -125,7 +140,7 @@ fn is_placeholder(text: &str) -> bool {
 /// Adds ssh keys to those that were read before.
 pub fn read_ssh_keys(fragment: &mut Fragment, key: &str, node: &DocumentNode) {
     let items: Vec<&DocumentNode> = match &node.value {
-        DocumentValue::List(items) => items.iter().take(MAX_ENTRIES).collect(),
+        DocumentValue::List(items) => items.iter().collect(),
         DocumentValue::Text(_) => vec![node],
         DocumentValue::Null => Vec::new(),
         _ => return add_error(fragment, key, node, "a list of ssh public keys"),
@@ -137,10 +152,15 @@ pub fn read_ssh_keys(fragment: &mut Fragment, key: &str, node: &DocumentNode) {
         };
         for line in split_ssh_keys(text) {
             let origin = Origin::at_line(&fragment.source, item.line);
-            let (_, keys) = fragment.os.ssh_authorized_keys.get_or_insert_with(|| (origin, Vec::new()));
-            if !keys.contains(&line) && keys.len() < MAX_ENTRIES {
-                keys.push(line);
+            let (origin, keys) = fragment.os.ssh_authorized_keys.get_or_insert_with(|| (origin, Vec::new()));
+            if keys.contains(&line) {
+                continue;
             }
+            if keys.len() >= MAX_ENTRIES {
+                let origin = origin.clone();
+                return reject_long_list(fragment, key, origin, "ssh keys");
+            }
+            keys.push(line);
         }
     }
 }
@@ -148,8 +168,8 @@ pub fn read_ssh_keys(fragment: &mut Fragment, key: &str, node: &DocumentNode) {
 /// Reads users, from a list or by name. This image has no user but root, so only the ssh keys are used.
 fn read_users(fragment: &mut Fragment, node: &DocumentNode) {
     match &node.value {
-        DocumentValue::List(users) => users.iter().take(MAX_ENTRIES).for_each(|user| read_user(fragment, user)),
-        DocumentValue::Map(users) => users.iter().take(MAX_ENTRIES).for_each(|(_, user)| read_user(fragment, user)),
+        DocumentValue::List(users) => users.iter().for_each(|user| read_user(fragment, user)),
+        DocumentValue::Map(users) => users.iter().for_each(|(_, user)| read_user(fragment, user)),
         _ => read_user(fragment, node),
     }
 }
@@ -224,7 +244,9 @@ fn parse_file(fragment: &mut Fragment, node: &DocumentNode) -> Option<EtcFile> {
             "owner" if matches!(value.as_text(), None | Some("" | "root:root" | "root" | "0:0")) => {}
             // The content is elsewhere and is not fetched, so the file would be empty.
             "source" if value.value != DocumentValue::Null => {
-                fragment.add_not_applied(&key_with_path);
+                if check_file(fragment, &key_with_path, Origin::at_line(&fragment.source, value.line), path, None) {
+                    fragment.add_not_applied(&key_with_path);
+                }
                 return None;
             }
             other => fragment.add_not_applied(&format!("{other} of {path}")),
@@ -232,11 +254,13 @@ fn parse_file(fragment: &mut Fragment, node: &DocumentNode) -> Option<EtcFile> {
     }
     let source = fragment.source.clone();
     let origin_of = |name: &str| Origin::at_line(&source, node.get(name).unwrap_or(node).line);
-    let contents = decode_content(node.get("content"), member("encoding").unwrap_or_default());
-    if !check_file(fragment, &key_with_path, origin_of("path"), path, contents.as_deref().unwrap_or_default()) {
+    let decode = || decode_content(node.get("content"), member("encoding").unwrap_or_default());
+    let contents = if needs_contents(path) { gzip::unpack_within_limit(fragment, decode)? } else { Ok(Vec::new()) };
+    if !check_file(fragment, &key_with_path, origin_of("path"), path, contents.as_deref().ok()) {
         return None;
     }
-    let Some(mode) = member("permissions").filter(|text| !text.is_empty()).map_or(Some(0o644), parse_file_mode) else {
+    let Some(mode) = member("permissions").filter(|text| !text.is_empty()).map_or(Some(0o644), parse_permissions)
+    else {
         let permissions = node.get("permissions").unwrap_or(node);
         add_error(
             fragment,
@@ -256,14 +280,27 @@ fn parse_file(fragment: &mut Fragment, node: &DocumentNode) -> Option<EtcFile> {
     }
 }
 
-/// Returns whether the policy allows a file. If not, reports it under `key`.
-pub fn check_file(fragment: &mut Fragment, key: &str, origin: Origin, path: &str, contents: &[u8]) -> bool {
-    match file_policy::check_file(path, contents) {
+/// Returns whether a file has to be unpacked. The path alone rejects the others.
+pub fn needs_contents(path: &str) -> bool {
+    matches!(file_policy::check_file(path, &[]), None | Some(FileRejection::NetworkConfig))
+}
+
+/// Returns whether the policy allows a file. If not, reports it under `key`. `contents` is none if they are unknown.
+pub fn check_file(fragment: &mut Fragment, key: &str, origin: Origin, path: &str, contents: Option<&[u8]>) -> bool {
+    match file_policy::check_file(path, contents.unwrap_or_default()) {
         None => return true,
+        Some(FileRejection::NetworkConfig) if network::is_harmless_file(path, contents) => {
+            fragment.add_not_applied(key)
+        }
         Some(FileRejection::NetworkConfig) => reject_network_config(fragment, key, origin),
         Some(FileRejection::WrittenByKubeboot) => {
-            let problem = SettingError::unexpected(origin, "a file that kubeboot writes", "a setting of kubeboot");
-            let fix = match path.starts_with("/etc/containerd/certs.d/") {
+            let actual = match path.split('/').nth(2) {
+                Some("rancher") => "a file for k3s or RKE2",
+                Some("crio") => "a file for CRI-O",
+                _ => "a file that kubeboot writes",
+            };
+            let problem = SettingError::unexpected(origin, actual, "a setting of kubeboot");
+            let fix = match path.starts_with("/etc/containerd/certs.d/") || path.ends_with("/registries.yaml") {
                 true => "remove the file, and use the setting registry.mirrors",
                 false => "remove the file, and look for its setting in docs/settings.md",
             };
@@ -277,6 +314,12 @@ pub fn check_file(fragment: &mut Fragment, key: &str, origin: Origin, path: &str
         Some(FileRejection::OutsideEtc | FileRejection::Executed) => fragment.add_not_applied(key),
     }
     false
+}
+
+/// Parses permissions in octal digits, or the decimal number that a tool made of them when it rewrote the YAML.
+fn parse_permissions(text: &str) -> Option<u32> {
+    let decimal = text.parse::<u32>().ok().filter(|_| !text.starts_with(['0', '+']));
+    parse_file_mode(text).or_else(|| parse_file_mode(&format!("{:o}", decimal?)))
 }
 
 /// Parses permissions in octal digits. Accepts only those that files have in practice: the group may do no more than
@@ -322,8 +365,11 @@ fn read_ntp(fragment: &mut Fragment, node: &DocumentNode) {
     };
     for (key, value) in entries {
         match (key.as_str(), &value.value) {
+            ("servers" | "pools", DocumentValue::List(items)) if items.len() > MAX_ENTRIES => {
+                reject_long_list(fragment, "ntp", Origin::at_line(&fragment.source, value.line), key);
+            }
             ("servers" | "pools", DocumentValue::List(items)) => {
-                for item in items.iter().take(MAX_ENTRIES).filter(|item| !item.is_empty()) {
+                for item in items.iter().filter(|item| !item.is_empty()) {
                     let Some(text) = item.as_text() else {
                         add_error(fragment, "ntp.servers", item, "a host name or an address");
                         continue;
@@ -342,7 +388,7 @@ fn read_ntp(fragment: &mut Fragment, node: &DocumentNode) {
 
 #[cfg(test)]
 mod tests {
-    use crate::sources::cloud_config::parse_file_mode;
+    use crate::sources::cloud_config::{parse_file_mode, parse_permissions};
 
     #[test]
     fn file_mode_in_decimal_is_never_taken_as_octal() {
@@ -352,9 +398,10 @@ mod tests {
             assert_eq!(parse_file_mode(&format!("{usual:04o}")), Some(usual));
             assert_eq!(parse_file_mode(&format!("0o{usual:o}")), Some(usual));
             assert_eq!(parse_file_mode(&usual.to_string()), None, "{usual:o} as a decimal number");
+            assert_eq!(parse_permissions(&usual.to_string()), Some(usual));
         }
-        for wrong in ["", "4755", "7777", "0", "+644", "rw-r--r--", "0246"] {
-            assert_eq!(parse_file_mode(wrong), None, "{wrong}");
+        for wrong in ["", "4755", "7777", "0", "+644", "rw-r--r--", "0246", "0420"] {
+            assert_eq!(parse_permissions(wrong), None, "{wrong}");
         }
     }
 }

@@ -277,7 +277,11 @@ fn foreign_cloud_config_gets_one_warning() {
         (WithRole, "variant: fcos\nversion: 1.5.0\n", &["a Butane config", "Fix"]),
         (UserData, "#!/bin/sh\nreboot\n", &["a script", "Fix", "#cloud-config"]),
         (WithRole, "#include\nhttps://example.org/user-data\n", &["#include", "Fix"]),
-        (WithRole, "#cloud-config\nnetwork: {version: 2, ethernets: {}}\n", &["network", "network-config", "Fix"]),
+        (
+            WithRole,
+            "#cloud-config\nnetwork: {ethernets: {a: {addresses: [10.0.0.5/24]}}}\n",
+            &["network", "network-config", "Fix"],
+        ),
         (WithRole, "#cloud-config\nnetwork: {config: disabled}\n", &["role = \"init\"", "not applied: network"]),
         (
             WithRole,
@@ -286,7 +290,7 @@ fn foreign_cloud_config_gets_one_warning() {
         ),
         (
             WithRole,
-            "#cloud-config\nwrite_files: [{path: /etc/systemd/network/1.network}]\n",
+            "#cloud-config\nwrite_files: [{path: /etc/systemd/network/1.network, content: Address=10.0.0.5/24}]\n",
             &["network-config", "Fix"],
         ),
         (MetaData, "network-interfaces: |\n  iface eth0 inet static\n  address 10.0.0.5\n", &["network-config", "Fix"]),
@@ -352,7 +356,7 @@ fn yaml_keywords_stay_text_as_written() {
         (WithRole, "#cloud-config\nwrite_files: [{path: /etc/a, permissions: 0o644}]\n", &["\"mode\":420"]),
         (WithRole, "#cloud-config\nwrite_files: [{path: /etc/a, permissions: 0644}]\n", &["\"mode\":420"]),
         (WithRole, "#cloud-config\nwrite_files: [{path: /etc/a, permissions: 644}]\n", &["\"mode\":420"]),
-        (WithRole, "#cloud-config\nwrite_files: [{path: /etc/a, permissions: 420}]\n", &["permissions", "'0644'"]),
+        (WithRole, "#cloud-config\nwrite_files: [{path: /etc/a, permissions: 420}]\n", &["\"mode\":420"]),
         (WithRole, "#cloud-config\nwrite_files: [{path: /etc/a, permissions: u=rw}]\n", &["permissions", "'0644'"]),
         (WithRole, "#cloud-config\nntp: {enabled: yes, servers: [a.example]}\n", &["a.example", "!note"]),
         (WithRole, "#cloud-config\nntp: {enabled: no}\n", &["not applied: ntp.enabled"]),
@@ -444,7 +448,11 @@ fn documents_written_by_tools_are_applied() {
             "#cloud-config\nkubeboot:\n  node:\n    taints: [{key: a, effect: NoSchedule}]\n",
             &["node.taints", "Fix"],
         ),
-        (MetaData, "local-hostname: a\nnetwork: {version: 2}\n", &["network-config", "Fix"]),
+        (
+            MetaData,
+            "local-hostname: a\nnetwork: {ethernets: {a: {addresses: [10.0.0.5/24]}}}\n",
+            &["network-config", "Fix"],
+        ),
         (MetaData, "{\"instance-id\": \"i-1\", \"local-hostname\": \"VM-7.lan\"}", &["os.hostname = \"VM-7\""]),
         (
             WithRole,

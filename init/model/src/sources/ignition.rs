@@ -13,7 +13,9 @@ use zeroize::Zeroize as _;
 
 use crate::settings::{EtcFile, Fragment, Origin, SettingError, Source, is_pem_certificate, quote_input};
 use crate::sources::tree::{self, DocumentNode, DocumentValue};
-use crate::sources::{MAX_SOURCE_BYTES, SecretBytes, add_syntax_error, cloud_config, decode_text, read_toml};
+use crate::sources::{
+    MAX_SOURCE_BYTES, SecretBytes, add_syntax_error, cloud_config, command_line, decode_text, gzip, network, read_toml,
+};
 
 /// The file with kubeboot's settings. It is read, not written.
 const SETTINGS_PATH: &str = "/etc/kubeboot/kubeboot.toml";
@@ -23,12 +25,13 @@ const HOSTNAME_PATH: &str = "/etc/hostname";
 const MAX_REMOTE_FILES: usize = 16;
 
 /// The keys that this module reads.
-const KNOWN_KEYS: [&str; 14] = [
+const KNOWN_KEYS: [&str; 15] = [
     "ignition.config",
     "ignition.security.tls.certificateAuthorities",
     "ignition.version",
     "passwd.users.name",
     "passwd.users.sshAuthorizedKeys",
+    "storage.files.append",
     "storage.files.contents.compression",
     "storage.files.contents.httpHeaders",
     "storage.files.contents.source",
@@ -88,6 +91,7 @@ pub fn read_ignition(fragment: &mut Fragment, bytes: &[u8]) {
         return fragment.problems.push(problem);
     }
     add_unsupported_keys(fragment, "", &node);
+    check_kernel_arguments(fragment, &node);
     match serde_json::from_str::<AppliedConfig>(text) {
         Ok(config) => {
             read_users(fragment, config.passwd.iter().flat_map(|passwd| passwd.users.iter().flatten()));
@@ -122,6 +126,29 @@ fn find_header_error(source: &Source, node: &DocumentNode) -> Option<SettingErro
     let config = header.and_then(|header| header.get("config")).filter(|config| !is_empty(config))?;
     let problem = SettingError::unexpected(origin_of(Some(config)), "a reference to another config", "one config");
     Some(problem.with_key("ignition.config").with_fix("write everything into this config, without merge and replace"))
+}
+
+/// Rejects kernel arguments that the node's settings, name or address depend on. The image's command line is fixed.
+fn check_kernel_arguments(fragment: &mut Fragment, node: &DocumentNode) {
+    let arguments = node.get("kernelArguments").and_then(|arguments| arguments.get("shouldExist"));
+    let Some(DocumentValue::List(arguments)) = arguments.map(|arguments| &arguments.value) else { return };
+    for argument in arguments {
+        for parameter in command_line::split_parameters(argument.as_text().unwrap_or_default()) {
+            let origin = Origin::at_line(&fragment.source, argument.line);
+            let key = format!("kernelArguments {}", parameter.name);
+            let path = match parameter.name {
+                "hostname" | "systemd.hostname" => HOSTNAME_PATH,
+                name if name.starts_with("kubeboot") => SETTINGS_PATH,
+                name if network::is_network_parameter(name, parameter.value.unwrap_or_default()) => {
+                    cloud_config::reject_network_config(fragment, &key, origin);
+                    continue;
+                }
+                _ => continue,
+            };
+            let problem = SettingError::unexpected(origin, "a setting that would have no effect", "it in a file");
+            fragment.problems.push(problem.with_key(&key).with_fix(format!("write it into {path} in storage.files")));
+        }
+    }
 }
 
 /// Returns whether a value says nothing. Butane and Terraform write many empty groups.
@@ -197,28 +224,28 @@ fn read_authorities(fragment: &mut Fragment, header: &AppliedHeader) -> Vec<u8> 
 fn read_files(fragment: &mut Fragment, authorities: &[u8], files: &[File]) {
     let origin = Origin::from_source(fragment.source.clone());
     let mut written = Vec::new();
-    // The existing contents, to which `append` adds, are unknown here. The warning about unsupported keys names it.
-    for file in
-        files.iter().take(cloud_config::MAX_ENTRIES).filter(|file| file.append.as_ref().is_none_or(Vec::is_empty))
-    {
-        match resource::needs_download(file.contents.as_ref()) {
-            // A file that would not be written is not downloaded.
-            Ok(true) if !is_wanted(fragment, file, &[]) => {}
-            Ok(true) if fragment.remote_files.len() >= MAX_REMOTE_FILES => {
+    for file in files.iter().take(cloud_config::MAX_ENTRIES) {
+        let is_whole = file.append.as_ref().is_none_or(Vec::is_empty);
+        let is_remote = is_whole && resource::needs_download(file.contents.as_ref()) == Ok(true);
+        // A file that would not be written is neither downloaded nor unpacked.
+        if (is_remote || !cloud_config::needs_contents(&file.path)) && !is_wanted(fragment, file, None) {
+            continue;
+        }
+        match is_remote {
+            true if fragment.remote_files.len() >= MAX_REMOTE_FILES => {
                 let problem =
                     SettingError::unexpected(origin, "more remote files", format!("at most {MAX_REMOTE_FILES}"));
                 return fragment.problems.push(problem.with_key("storage.files"));
             }
-            Ok(true) => fragment.remote_files.push(RemoteFile {
+            true => fragment.remote_files.push(RemoteFile {
                 origin: origin.clone(),
                 authorities: authorities.to_vec(),
                 file: file.clone(),
             }),
-            checked => written.extend(read_file(
-                fragment,
-                file,
-                checked.and_then(|_| resource::decode_inline(file.contents.as_ref())),
-            )),
+            false => {
+                let decoded = gzip::unpack_within_limit(fragment, || resource::decode_inline_file(file));
+                written.extend(decoded.and_then(|decoded| read_file(fragment, file, decoded)));
+            }
         }
     }
     add_files(fragment, files.len(), written);
@@ -250,7 +277,7 @@ fn add_files(fragment: &mut Fragment, count: usize, written: Vec<EtcFile>) {
 }
 
 /// Returns whether kubeboot reads or writes the file. Otherwise records why not.
-fn is_wanted(fragment: &mut Fragment, file: &File, contents: &[u8]) -> bool {
+fn is_wanted(fragment: &mut Fragment, file: &File, contents: Option<&[u8]>) -> bool {
     let origin = Origin::from_source(fragment.source.clone());
     matches!(file.path.as_str(), SETTINGS_PATH | HOSTNAME_PATH)
         || cloud_config::check_file(fragment, &format!("storage.files {}", file.path), origin, &file.path, contents)
@@ -261,7 +288,11 @@ fn read_file(fragment: &mut Fragment, file: &File, decoded: Result<SecretBytes, 
     let key = format!("storage.files {}", file.path);
     let origin = Origin::from_source(fragment.source.clone());
     let contents = decoded.as_ref().map_or(&[][..], |contents| contents.as_slice());
-    if !is_wanted(fragment, file, contents) {
+    if !is_wanted(fragment, file, decoded.is_ok().then_some(contents)) {
+        return None;
+    }
+    if matches!(decoded, Err(ContentsError::RemoteAppend)) && !matches!(&*file.path, SETTINGS_PATH | HOSTNAME_PATH) {
+        fragment.add_not_applied(&format!("{key} ({})", ContentsError::RemoteAppend));
         return None;
     }
     if let Err(error) = &decoded {
@@ -274,7 +305,9 @@ fn read_file(fragment: &mut Fragment, file: &File, decoded: Result<SecretBytes, 
         SETTINGS_PATH => read_settings_file(fragment, contents),
         HOSTNAME_PATH => {
             if let Some(text) = decode_text(fragment, contents) {
-                cloud_config::read_hostname(fragment, &key, &DocumentNode::from_text(text));
+                // hostname(5) allows comments.
+                let name = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+                cloud_config::read_hostname(fragment, &key, &DocumentNode::from_text(name.unwrap_or_default()));
             }
         }
         _ => {

@@ -17,11 +17,12 @@ pub fn parse_metadata(source: Source, layout: VolumeLayout, bytes: &[u8]) -> Fra
 
 fn read_no_cloud(fragment: &mut Fragment, node: &DocumentNode) {
     let DocumentValue::Map(entries) = &node.value else { return };
+    read_hostname(fragment, node, ["local-hostname", "hostname", "local_hostname"]);
     for (key, value) in entries {
         match key.as_str() {
-            "local-hostname" | "hostname" => cloud_config::read_hostname(fragment, key, value),
+            "local-hostname" | "hostname" | "local_hostname" => {}
             "network" | "network-config" | "network-interfaces" if !value.is_empty() => {
-                cloud_config::reject_network_config(fragment, key, Origin::at_line(&fragment.source, value.line));
+                cloud_config::check_misplaced_network(fragment, key, value);
             }
             "kubeboot" | "seedfrom" if !value.is_empty() => {
                 let (origin, actual) = (Origin::at_line(&fragment.source, value.line), "settings outside user-data");
@@ -38,11 +39,16 @@ fn read_no_cloud(fragment: &mut Fragment, node: &DocumentNode) {
 }
 
 fn read_config_drive(fragment: &mut Fragment, node: &DocumentNode) {
-    if let Some(value) = node.get("hostname") {
-        cloud_config::read_hostname(fragment, "hostname", value);
-    }
+    read_hostname(fragment, node, ["hostname", "local-hostname", "local_hostname"]);
     if let Some(value) = node.get("public_keys") {
         read_public_keys(fragment, value);
+    }
+}
+
+/// Reads the first of `keys` that has a value. Their order is cloud-init's.
+fn read_hostname(fragment: &mut Fragment, node: &DocumentNode, keys: [&str; 3]) {
+    if let Some((key, value)) = keys.into_iter().find_map(|key| Some((key, node.get_given(key)?))) {
+        cloud_config::read_hostname(fragment, key, value);
     }
 }
 

@@ -8,6 +8,7 @@ mod command_line;
 mod credentials;
 mod gzip;
 mod ignition;
+mod jinja;
 pub mod manual;
 mod metadata;
 mod mime;
@@ -151,5 +152,7 @@ fn add_syntax_error(fragment: &mut Fragment, error: tree::SyntaxError, language:
 
 #[cfg(test)]
 mod common_mistakes;
+#[cfg(test)]
+mod other_systems_tests;
 #[cfg(test)]
 mod tests;

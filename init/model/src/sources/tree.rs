@@ -8,6 +8,7 @@ use std::ops::Range;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::budget::BudgetBreach;
 use toml::de::{DeTable, DeValue};
 use zeroize::Zeroizing;
 
@@ -17,6 +18,11 @@ use crate::settings::redaction::redact_name;
 const MAX_DEPTH: usize = 32;
 /// Most values that a document may have.
 const MAX_NODES: usize = 20_000;
+/// Most anchors, most aliases and most merge keys of a YAML document.
+const MAX_ALIASES: usize = 100;
+
+/// YAML reads such a text as a key. `ssh-keygen -K` writes keys whose comment ends in a colon.
+const UNQUOTED_COLON: &str = "a text that needs quotes, because it has a colon";
 
 /// A value in a document, and its line.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -59,6 +65,9 @@ impl DocumentNode {
             DocumentValue::Binary(_) => "binary data",
             DocumentValue::Unsupported(description) => description,
             DocumentValue::List(_) => "a list",
+            DocumentValue::Map(ref entries) if matches!(&entries[..], [(name, _)] if name.contains(' ')) => {
+                UNQUOTED_COLON
+            }
             DocumentValue::Map(_) => "a group of keys",
         }
     }
@@ -112,6 +121,17 @@ impl DocumentNode {
             DocumentValue::Map(entries) => entries.iter().find(|(key, _)| key == name).map(|(_, node)| node),
             _ => None,
         }
+    }
+
+    /// Like [`Self::get`], but an empty value counts as not given.
+    pub fn get_given(&self, name: &str) -> Option<&DocumentNode> {
+        self.get(name).filter(|node| !node.is_empty())
+    }
+
+    /// Returns the entries of a map that are not empty, except those with a `known` name.
+    pub fn list_other_entries(&self, known: &[&str]) -> Vec<&(String, DocumentNode)> {
+        let DocumentValue::Map(entries) = &self.value else { return Vec::new() };
+        entries.iter().filter(|(name, node)| !known.contains(&name.as_str()) && !node.is_empty()).collect()
     }
 }
 
@@ -206,41 +226,70 @@ pub fn parse_yaml(text: &str) -> Result<DocumentNode, SyntaxError> {
 
 /// Like [`parse_yaml`], but allows duplicate keys. A cloud-config may have them in the keys that kubeboot does not use.
 pub fn parse_yaml_with_duplicate_keys(text: &str) -> Result<DocumentNode, SyntaxError> {
+    // A last line `---` begins a second document that says nothing.
+    let text = text.trim_end().strip_suffix("---").filter(|rest| rest.ends_with('\n')).unwrap_or(text);
     let parsed: YamlNode = serde_saphyr::from_str_with_options(text, build_yaml_options()).map_err(|error| {
         let line = error.location().and_then(|location| u32::try_from(location.line()).ok());
-        SyntaxError { line: line.filter(|line| *line > 0), message: format_yaml_error(&error) }
+        let line = line.filter(|line| *line > 0);
+        let content = line.and_then(|line| text.lines().nth(line as usize - 1)).unwrap_or_default();
+        let is_ssh_key_with_colon = content.contains(" AAAA") && content.trim_end().ends_with(':');
+        SyntaxError {
+            line,
+            message: if is_ssh_key_with_colon { UNQUOTED_COLON.to_owned() } else { format_yaml_error(&error) },
+        }
     })?;
     Ok(parsed.into_document_node(text))
 }
 
 /// Returns the parser's message without the position, which is reported separately, and without hints for programmers.
 fn format_yaml_error(error: &serde_saphyr::Error) -> String {
-    if let serde_saphyr::Error::Budget { .. } = error.without_snippet() {
-        return "more documents, more or deeper nested values than a configuration has".to_owned();
+    use serde_saphyr::Error;
+    let second_document = || "a second document: remove the line --- before it".to_owned();
+    let large_aliases = || "anchors and aliases that repeat more values than a configuration has".to_owned();
+    match error.without_snippet() {
+        Error::AliasError { error, .. } => format_yaml_error(error),
+        Error::MultipleDocuments { .. } => second_document(),
+        Error::AliasReplayLimitExceeded { .. }
+        | Error::AliasExpansionLimitExceeded { .. }
+        | Error::AliasReplayStackDepthExceeded { .. } => large_aliases(),
+        Error::Budget { breach, .. } => match breach {
+            BudgetBreach::Documents { .. } => second_document(),
+            BudgetBreach::Depth { .. } => format!("values nested more than {MAX_DEPTH} deep"),
+            BudgetBreach::Events { .. } | BudgetBreach::Nodes { .. } => format!("more than {MAX_NODES} values"),
+            BudgetBreach::Anchors { .. } => format!("more than {MAX_ALIASES} anchors (&NAME)"),
+            BudgetBreach::Aliases { .. } | BudgetBreach::AliasAnchorRatio { .. } => {
+                format!("{MAX_ALIASES} or more aliases (*NAME)")
+            }
+            BudgetBreach::MergeKeys { .. } => format!("more than {MAX_ALIASES} merge keys (<<)"),
+            BudgetBreach::RecordedAnchorEvents { .. } | BudgetBreach::RecordedAnchorBytes { .. } => large_aliases(),
+            _ => "more text than a configuration has".to_owned(),
+        },
+        other => {
+            let message = shorten_message(&other.to_string());
+            let end = [" at line ", ", set "].iter().filter_map(|mark| message.find(mark)).min();
+            message[..end.unwrap_or(message.len())].to_owned()
+        }
     }
-    let message = shorten_message(&error.without_snippet().to_string());
-    let end = [" at line ", ", set "].iter().filter_map(|mark| message.find(mark)).min();
-    message[..end.unwrap_or(message.len())].to_owned()
 }
 
 fn build_yaml_options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_events: 4 * MAX_NODES,
-            max_aliases: 100,
-            max_anchors: 100,
+            max_aliases: MAX_ALIASES,
+            max_anchors: MAX_ALIASES,
             max_recorded_anchor_events: MAX_NODES,
             max_recorded_anchor_bytes: 2 << 20,
             max_depth: MAX_DEPTH,
             max_documents: 1,
             max_nodes: MAX_NODES,
             max_total_scalar_bytes: 2 << 20,
-            max_merge_keys: 100,
+            max_merge_keys: MAX_ALIASES,
         },
         alias_limits: serde_saphyr::alias_limits! {
             max_total_replayed_events: MAX_NODES,
             max_replay_stack_depth: 8,
-            max_alias_expansions_per_anchor: 100,
+            max_alias_expansions_per_anchor: MAX_ALIASES,
         },
         duplicate_keys: serde_saphyr::DuplicateKeyPolicy::PassThrough,
         non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::PassThrough,

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
 use crate::settings::{Fragment, Origin, SettingError, Source, quote_input};
+use crate::sources::jinja::{self, Filling};
 use crate::sources::{
     SecretBytes, add_syntax_error, cloud_config, decode_text, gzip, ignition, mime, read_toml_or_yaml, tree,
 };
@@ -37,7 +38,15 @@ pub enum DocumentPart {
         number: usize,
         /// The content type, shortened.
         content_type: String,
+        /// The part is from the platform, so the machine's owner can't change it.
+        is_vendor_data: bool,
     },
+}
+
+impl DocumentPart {
+    fn is_vendor_data(&self) -> bool {
+        matches!(self, DocumentPart::MimePart { is_vendor_data: true, .. })
+    }
 }
 
 /// The format of a document, detected by its first comments or its first line.
@@ -48,6 +57,7 @@ enum DocumentFormat {
     Kubeboot,
     Ignition,
     Mime,
+    Template,
     /// A format for another system. Contains its description.
     Foreign(&'static str),
     /// A format that may hold settings but that kubeboot can't read. Contains its description and the fix.
@@ -67,9 +77,8 @@ fn detect_format(bytes: &[u8]) -> DocumentFormat {
         return DocumentFormat::Foreign("a script");
     }
     let comments = || lines().take_while(|line| line.starts_with(b"#")).map(<[u8]>::to_ascii_lowercase);
-    let is_template = comments().any(|line| line.starts_with(b"## template:"));
-    if is_template && [b"{{", b"{%"].iter().any(|mark| bytes.windows(2).any(|pair| pair == *mark)) {
-        return DocumentFormat::Unsupported("a Jinja template", "replace each {{ }} and {% %} by its result");
+    if comments().any(|line| jinja::is_template_header(&line)) {
+        return DocumentFormat::Template;
     }
     // The correct spelling takes precedence over common mistakes, such as `# cloud-config`.
     let exact =
@@ -157,17 +166,22 @@ fn read_in_format(
         DocumentFormat::Gzip | DocumentFormat::Mime if nesting_left == 0 => {
             add_error(fragment, format!("data packed more than {MAX_NESTING} deep"));
         }
-        DocumentFormat::Gzip => match gzip::decompress_gzip(bytes) {
-            Ok(inner) => read_document(fragment, &inner, nesting_left - 1, part),
-            Err(actual) => add_error(fragment, actual),
+        DocumentFormat::Gzip => match gzip::unpack_within_limit(fragment, || gzip::decompress_gzip(bytes)) {
+            Some(Ok(inner)) => read_document(fragment, &inner, nesting_left - 1, part),
+            Some(Err(actual)) => add_error(fragment, actual),
+            None => {}
         },
         DocumentFormat::Mime => match mime::split_mime_parts(bytes.trim_ascii_start()) {
-            Ok(parts) => read_mime_parts(fragment, &parts, nesting_left - 1),
+            Ok(parts) => read_mime_parts(fragment, &parts, nesting_left - 1, part.is_vendor_data()),
             Err(actual) => add_error(fragment, actual),
         },
         DocumentFormat::CloudConfig => read_cloud_config(fragment, bytes),
         DocumentFormat::Kubeboot => read_toml_or_yaml(fragment, bytes),
         DocumentFormat::Ignition => ignition::read_ignition(fragment, bytes),
+        DocumentFormat::Template => read_template(fragment, bytes, part),
+        DocumentFormat::Unsupported(description, _) if part.is_vendor_data() && !mentions_kubeboot(bytes) => {
+            fragment.add_not_applied(description)
+        }
         DocumentFormat::Unsupported(description, fix) => add_error_with_fix(fragment, description, fix),
         DocumentFormat::Foreign(description) if mentions_kubeboot(bytes) => {
             add_error(fragment, format!("{description} that names kubeboot"))
@@ -187,8 +201,41 @@ fn read_in_format(
     }
 }
 
+/// Reads a Jinja template, if nothing that kubeboot applies depends on its variables.
+fn read_template(fragment: &mut Fragment, bytes: &[u8], part: &DocumentPart) {
+    let Some(template) = decode_text(fragment, bytes) else { return };
+    let try_filling = |filling| {
+        let text = jinja::fill_template(template, filling)?;
+        let format = match detect_format(text.as_bytes()) {
+            // A header that is indented, or not on a line of its own, stays in the text.
+            DocumentFormat::Template => DocumentFormat::CloudConfig,
+            format => format,
+        };
+        let mut trial =
+            Fragment { unpacked_bytes: fragment.unpacked_bytes, ..Fragment::empty(fragment.source.clone()) };
+        read_in_format(&mut trial, text.as_bytes(), &format, 0, part);
+        Some((text, format, trial))
+    };
+    let expected = "plain text wherever kubeboot applies a value";
+    let mut problem =
+        SettingError::unexpected(Origin::from_source(fragment.source.clone()), "a Jinja template", expected);
+    if let [Some((text, format, first)), Some((.., second))] =
+        [Filling::WithBodies, Filling::WithoutBodies].map(try_filling)
+    {
+        let Some((origin, key)) = jinja::find_template_value(&first, &second) else {
+            return read_in_format(fragment, text.as_bytes(), &format, 0, part);
+        };
+        (problem.origin, problem.key) = (origin.clone(), key.map(str::to_owned));
+        fragment.unpacked_bytes = first.unpacked_bytes;
+    }
+    match part.is_vendor_data() && !mentions_kubeboot(bytes) {
+        true => fragment.add_not_applied("a Jinja template"),
+        false => fragment.problems.push(problem.with_fix("replace each {{ }} and {% %} by its result")),
+    }
+}
+
 fn add_ignored_part(fragment: &mut Fragment, part: &DocumentPart) {
-    if let DocumentPart::MimePart { number, content_type } = part {
+    if let DocumentPart::MimePart { number, content_type, .. } = part {
         fragment.add_not_applied(&format!("part {number} ({content_type})"));
     }
 }
@@ -202,9 +249,9 @@ fn add_unknown_document(fragment: &mut Fragment, bytes: &[u8]) {
     add_error_with_fix(fragment, &actual, fix);
 }
 
-fn read_mime_parts(fragment: &mut Fragment, parts: &[(String, SecretBytes)], nesting_left: u32) {
+fn read_mime_parts(fragment: &mut Fragment, parts: &[(String, SecretBytes)], nesting_left: u32, is_vendor_data: bool) {
     for (index, (content_type, bytes)) in parts.iter().enumerate() {
-        let part = DocumentPart::MimePart { number: index + 1, content_type: content_type.clone() };
+        let part = DocumentPart::MimePart { number: index + 1, content_type: content_type.clone(), is_vendor_data };
         let detected = detect_format(bytes);
         let has_no_header = matches!(detected, DocumentFormat::Unknown | DocumentFormat::Foreign("JSON"));
         // The content type of a MIME part can replace the header comment.

@@ -91,7 +91,11 @@ impl UserDataVolume {
             Some(node) => node.get("cloud-init").and_then(DocumentNode::as_text).unwrap_or_default().as_bytes(),
             None => bytes,
         };
-        let part = user_data::DocumentPart::MimePart { number: 1, content_type: "vendor-data".to_owned() };
+        let part = user_data::DocumentPart::MimePart {
+            number: 1,
+            content_type: "vendor-data".to_owned(),
+            is_vendor_data: true,
+        };
         user_data::read_document(&mut fragment, inner, user_data::MAX_NESTING, &part);
         fragment
     }

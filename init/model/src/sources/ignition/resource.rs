@@ -6,7 +6,7 @@ use ignition_config::v3_6::{File, Resource};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::settings::{Origin, quote_input};
-use crate::sources::{SecretBytes, gzip};
+use crate::sources::{MAX_SOURCE_BYTES, SecretBytes, gzip};
 
 /// Why the contents of a file can't be used. Each message completes "found …".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,6 +23,10 @@ pub enum ContentsError {
     WrongDigest,
     #[error("{0}")]
     Compression(String),
+    #[error("append together with a remote source")]
+    RemoteAppend,
+    #[error("contents and append of more than {MAX_SOURCE_BYTES} bytes")]
+    TooLong,
 }
 
 impl ContentsError {
@@ -40,6 +44,8 @@ impl ContentsError {
                 "sha256-HEX or sha512-HEX of the uncompressed contents",
                 "write sha256- and the digest that sha256sum prints",
             ),
+            Self::RemoteAppend => ("only data URLs in a file with append", "write the whole file as contents"),
+            Self::TooLong => ("a shorter file", "shorten or remove the file"),
             Self::Compression(_) => ("valid gzip, or no compression", "correct contents.compression"),
         }
     }
@@ -117,6 +123,22 @@ pub(super) fn needs_download(resource: Option<&Resource>) -> Result<bool, Conten
         true if !has_digest => Err(ContentsError::UnverifiedSource),
         is_http => Ok(is_http || scheme.eq_ignore_ascii_case("https")),
     }
+}
+
+/// Decodes a file's contents and what it appends to them.
+pub(super) fn decode_inline_file(file: &File) -> Result<SecretBytes, ContentsError> {
+    let mut whole = SecretBytes::default();
+    for part in file.contents.iter().chain(file.append.iter().flatten()) {
+        if needs_download(Some(part))? {
+            return Err(ContentsError::RemoteAppend);
+        }
+        // A buffer that grows would leave copies behind.
+        whole = Zeroizing::new([whole.as_slice(), &decode_inline(Some(part))?].concat());
+        if whole.len() > MAX_SOURCE_BYTES {
+            return Err(ContentsError::TooLong);
+        }
+    }
+    Ok(whole)
 }
 
 /// Decodes contents that are in the config.

@@ -5,6 +5,8 @@
 //! without which a machine may not be reachable, and unknown keys are errors, not warnings: a node keeps the first
 //! address that it gets, so a clear error is better than a part of a network.
 
+mod gateways;
+mod misplaced;
 mod openstack;
 mod render;
 mod version1;
@@ -12,11 +14,15 @@ mod version2;
 
 use std::net::IpAddr;
 
-use crate::settings::{Cidr, Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
+pub use misplaced::{asks_only_for_dhcp, is_harmless_file, is_network_parameter};
+pub use render::is_same_network;
+
+use crate::settings::redaction::redact_name;
+use crate::settings::{Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
 use crate::sources::parse_yaml_keys;
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
-/// Most interfaces, and most entries of a list, that are read.
+/// Most interfaces, and most entries of a list.
 const MAX_ENTRIES: usize = 128;
 
 /// The requested configuration of an interface.
@@ -35,6 +41,8 @@ struct Link {
     dhcp4: bool,
     dhcp6: bool,
     accept_ra: Option<bool>,
+    /// The address comes from router advertisements.
+    slaac: bool,
     /// Options for DHCP: lines of `[DHCPv4]` and `[DHCPv6]` (systemd.network(5)).
     dhcp4_options: Vec<String>,
     dhcp6_options: Vec<String>,
@@ -44,6 +52,7 @@ struct Link {
     dns: Vec<IpAddr>,
     search: Vec<String>,
     mtu: Option<u32>,
+    ipv6_mtu: Option<u32>,
     optional: bool,
 }
 
@@ -75,29 +84,38 @@ pub fn parse_network_config(source: Source, bytes: &[u8]) -> Fragment {
 
 /// Adds the network that `document` describes, with or without the key `network` around it.
 pub fn read_network_config(fragment: &mut Fragment, document: &DocumentNode) {
-    let node = document.get("network").unwrap_or(document);
-    if node.is_empty() || node.get("config").and_then(DocumentNode::as_text) == Some("disabled") {
-        return;
-    }
-    let mut reader = NetworkConfigReader { fragment, links: Vec::new() };
-    match node.get("version").and_then(DocumentNode::as_text) {
-        Some("1") => version1::read_devices(&mut reader, node),
-        Some("2") => version2::read_netplan(&mut reader, node),
-        None if node.get("links").is_some() => openstack::read_network_data(&mut reader, node),
-        _ => reader.add_invalid_value("version", node.get("version").unwrap_or(node), "version: 1 or version: 2"),
-    }
-    reader.check_links();
-    let links = reader.links;
+    let links = read_links(fragment, document);
     if !links.is_empty() {
         let origin = Origin::at_line(&fragment.source, document.line);
         fragment.os.network = Some((origin, links.iter().enumerate().map(render::render_networkd_file).collect()));
     }
 }
 
+fn read_links(fragment: &mut Fragment, document: &DocumentNode) -> Vec<Link> {
+    let mut reader = NetworkConfigReader { fragment, links: Vec::new() };
+    if document.get("network").is_some() {
+        reader.check_stray_keys(document, &["network", "version"], "it indented below network:");
+    }
+    let node = document.get("network").unwrap_or(document);
+    if node.is_empty() || node.get("config").and_then(DocumentNode::as_text) == Some("disabled") {
+        return Vec::new();
+    }
+    match node.get_given("version").map(DocumentNode::as_text) {
+        Some(Some("1")) => version1::read_devices(&mut reader, node),
+        Some(Some("2")) => version2::read_netplan(&mut reader, node),
+        None if node.get("links").is_some() => openstack::read_network_data(&mut reader, node),
+        // netplan needs no version.
+        None if node.get("ethernets").is_some() => version2::read_netplan(&mut reader, node),
+        _ => reader.add_invalid_member("version", node, "version: 1 or version: 2"),
+    }
+    reader.check_links();
+    reader.links
+}
+
 /// Checks a network in the format of Debian's `/etc/network/interfaces`, which is not supported. DHCP is the default
 /// anyway. A static address would be lost, so it is an error.
 pub fn check_debian_interfaces(fragment: &mut Fragment, text: &str, line: Option<u32>) {
-    let static_interface = text.lines().take(MAX_ENTRIES * MAX_ENTRIES).find_map(|line| {
+    let static_interface = text.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         match fields[..] {
             ["iface", name, "inet" | "inet6", "static"] => Some(name.to_owned()),
@@ -132,10 +150,54 @@ impl NetworkConfigReader<'_> {
         self.fragment.problems.push(problem);
     }
 
+    /// Reports a member of `group` that is wrong or missing. Its name is the last part of the dotted `key`.
+    fn add_invalid_member(&mut self, key: &str, group: &DocumentNode, expected: &str) {
+        let name = key.rsplit('.').next().unwrap_or(key);
+        match (group.get(name), &group.value) {
+            (None, DocumentValue::Map(_)) => {
+                self.add_error(key, group.line, format!("no key {name}"), expected);
+                self.set_last_fix(format!("add the key {name}"));
+            }
+            (member, _) => self.add_invalid_value(key, member.unwrap_or(group), expected),
+        }
+    }
+
+    fn set_last_fix(&mut self, fix: String) {
+        if let Some(problem) = self.fragment.problems.last_mut() {
+            problem.fix = Some(fix);
+        }
+    }
+
+    fn add_warning(&mut self, line: Option<u32>, text: String) {
+        let warning = SettingWarning { origin: Origin::at_line(&self.fragment.source, line), text };
+        if self.fragment.warnings.last() != Some(&warning) {
+            self.fragment.warnings.push(warning);
+        }
+    }
+
     fn warn_not_applied(&mut self, key: &str, node: &DocumentNode) {
-        let origin = Origin::at_line(&self.fragment.source, node.line);
-        let text = format!("network-config key {key} is not supported and was not applied");
-        self.fragment.warnings.push(SettingWarning { origin, text });
+        self.add_warning(node.line, format!("network-config key {key} is not supported and was not applied"));
+    }
+
+    /// Checks a group in which other tools have keys of their own. Those are named, and a part of a network is an error.
+    fn check_stray_keys(&mut self, group: &DocumentNode, known: &[&str], expected: &str) {
+        for (key, value) in group.list_other_entries(known) {
+            if misplaced::describes_network(key, value) {
+                self.add_error(key, value.line, "a key that has no effect in this place".to_owned(), expected);
+                self.set_last_fix(format!("correct the indentation or the spelling of {}", redact_name(key)));
+            } else {
+                self.fragment.add_not_applied(key);
+            }
+        }
+    }
+
+    /// Returns the first [`MAX_ENTRIES`] entries. More are an error.
+    fn limit_entries<'e, T>(&mut self, key: &str, line: Option<u32>, entries: &'e [T]) -> &'e [T] {
+        if entries.len() > MAX_ENTRIES {
+            self.add_error(key, line, format!("{} entries", entries.len()), &format!("at most {MAX_ENTRIES}"));
+            self.set_last_fix(format!("remove entries from {key}"));
+        }
+        &entries[..entries.len().min(MAX_ENTRIES)]
     }
 
     /// Handles a key that is not supported. A key in `ignored` causes a warning, because the machine works without it.
@@ -188,7 +250,7 @@ impl NetworkConfigReader<'_> {
             }
             addresses.extend(parsed.into_iter().flatten());
         }
-        addresses
+        self.limit_entries(key, node.line, &addresses).to_vec()
     }
 
     /// Parses the address of a machine, as `address/prefix`. `default` returns the prefix length if the text has none.
@@ -222,7 +284,7 @@ impl NetworkConfigReader<'_> {
     /// Returns the items of a list, or a text as its only item.
     fn list_items<'n>(&mut self, key: &str, node: &'n DocumentNode) -> Vec<&'n DocumentNode> {
         match &node.value {
-            DocumentValue::List(items) => items.iter().take(MAX_ENTRIES).collect(),
+            DocumentValue::List(items) => self.limit_entries(key, node.line, items).iter().collect(),
             DocumentValue::Text(_) => vec![node],
             DocumentValue::Null => Vec::new(),
             _ => {
@@ -232,10 +294,16 @@ impl NetworkConfigReader<'_> {
         }
     }
 
+    /// Returns the items of the list in `group` whose name is the last part of the dotted `key`.
+    fn list_member_items<'n>(&mut self, key: &str, group: &'n DocumentNode) -> Vec<&'n DocumentNode> {
+        let list = key.rsplit('.').next().and_then(|name| group.get_given(name));
+        list.map(|list| self.list_items(key, list)).unwrap_or_default()
+    }
+
     fn parse_domains(&mut self, key: &str, node: &DocumentNode) -> Vec<String> {
         let mut out = Vec::new();
         for item in self.list_items(key, node) {
-            let text = item.as_text().unwrap_or_default();
+            let text = item.as_text().unwrap_or(if item.is_empty() { "" } else { "-" });
             // A resolver takes a dot at the end, a dot alone for no domain, and underscores.
             let words = text.split_ascii_whitespace().map(|word| word.strip_suffix('.').unwrap_or(word));
             for word in words.filter(|word| !word.is_empty()) {
@@ -243,10 +311,11 @@ impl NetworkConfigReader<'_> {
                     out.push(word.to_owned());
                 } else {
                     self.add_invalid_value(key, item, "a DNS domain");
+                    break;
                 }
             }
         }
-        out
+        self.limit_entries(key, node.line, &out).to_vec()
     }
 
     fn parse_mac(&mut self, key: &str, node: &DocumentNode) -> Option<String> {
@@ -268,7 +337,7 @@ impl NetworkConfigReader<'_> {
     /// Checks rules that involve several keys: a network card has one entry, and its gateways are reachable.
     fn check_links(&mut self) {
         let mut links = std::mem::take(&mut self.links);
-        links.iter_mut().for_each(|link| self.ensure_gateways_reachable(link));
+        links.iter_mut().for_each(|link| gateways::ensure_gateways_reachable(self, link));
         for (index, link) in links.iter().enumerate() {
             let matches_same_card = |other: &&Link| {
                 (&other.match_mac, &other.match_name, &other.match_driver)
@@ -280,44 +349,6 @@ impl NetworkConfigReader<'_> {
             }
         }
         self.links = links;
-    }
-
-    /// Reports gateways that are not reachable, because systemd-networkd gives up an interface that has one. If a
-    /// machine is alone in its network (/32), as rented ones often are, the gateway can only be on the link, so this is
-    /// set.
-    fn ensure_gateways_reachable(&mut self, link: &mut Link) {
-        let networks = link.addresses.iter().copied();
-        let routed = link.routes.iter().filter(|route| route.via.is_none()).filter_map(|route| route.to);
-        let reachable: Vec<Cidr> = networks.chain(routed).map(|(address, prefix)| Cidr { address, prefix }).collect();
-        for route in link.routes.iter_mut().filter(|route| !route.on_link) {
-            let Some(via) = route.via else { continue };
-            let (is_dynamic, is_link_local) = match via {
-                IpAddr::V4(_) => (link.dhcp4, false),
-                IpAddr::V6(via) => (link.dhcp6 || link.accept_ra == Some(true), via.is_unicast_link_local()),
-            };
-            if is_dynamic || is_link_local || reachable.iter().any(|cidr| cidr.contains(via)) {
-                continue;
-            }
-            // An error about the interface's address was reported already.
-            if reachable.is_empty() && !self.fragment.problems.is_empty() {
-                continue;
-            }
-            let own: Vec<&(IpAddr, u8)> =
-                link.addresses.iter().filter(|(ip, _)| ip.is_ipv4() == via.is_ipv4()).collect();
-            if !own.is_empty() && own.iter().all(|(ip, prefix)| *prefix == count_address_bits(*ip)) {
-                route.on_link = true;
-                continue;
-            }
-            let own: Vec<String> = own.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
-            let expected = match own.is_empty() {
-                true => "an address of the same family beside the gateway".to_owned(),
-                false => {
-                    format!("a gateway within the network of {}, or version: 2 with an on-link route", own.join(", "))
-                }
-            };
-            let actual = format!("the gateway {via}, which it can't reach");
-            self.add_error(&link.id, link.line, actual, &expected);
-        }
     }
 }
 

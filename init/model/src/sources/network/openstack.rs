@@ -1,18 +1,40 @@
 //! OpenStack's `network_data.json` (nova's `doc/api_schemas/network_data.json`): links, the networks on them, and
 //! services.
 
-use crate::sources::network::{Link, MAX_ENTRIES, NetworkConfigReader, version1};
-use crate::sources::tree::{DocumentNode, DocumentValue};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::sources::network::{Link, NetworkConfigReader, Route, version1};
+use crate::sources::tree::DocumentNode;
+
+/// The keys of a network that are applied, or that only identify it.
+const NETWORK_KEYS: [&str; 14] = [
+    "id",
+    "network_id",
+    "link",
+    "type",
+    "address",
+    "ip_address",
+    "netmask",
+    "prefix",
+    "gateway",
+    "metric",
+    "routes",
+    "services",
+    "dns_nameservers",
+    "dns_search",
+];
 
 pub fn read_network_data(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
-    let list = |name: &str| match node.get(name) {
-        Some(DocumentNode { value: DocumentValue::List(items), .. }) => {
-            items.iter().take(MAX_ENTRIES).collect::<Vec<_>>()
+    reader.check_stray_keys(node, &["links", "networks", "services"], "links, networks or services");
+    let [links, networks, services] = ["links", "networks", "services"].map(|key| reader.list_member_items(key, node));
+    let ids: Vec<&str> = links.iter().filter_map(|link| link.get("id")?.as_text()).collect();
+    for network in &networks {
+        if network.get("link").and_then(DocumentNode::as_text).is_none_or(|id| !ids.contains(&id)) {
+            reader.add_invalid_member("networks.link", network, "the id of an entry of links");
         }
-        _ => Vec::new(),
-    };
-    let networks = list("networks");
-    for item in list("links") {
+    }
+    for item in links {
         let id = item.get("id").and_then(DocumentNode::as_text).unwrap_or_default();
         let is_on_link = |network: &&&DocumentNode| network.get("link").and_then(DocumentNode::as_text) == Some(id);
         let networks: Vec<&DocumentNode> = networks.iter().filter(is_on_link).copied().collect();
@@ -23,11 +45,8 @@ pub fn read_network_data(reader: &mut NetworkConfigReader<'_>, node: &DocumentNo
             reader.links.push(link);
         }
     }
-    let dns: Vec<_> = list("services").into_iter().flat_map(|service| parse_name_servers(reader, service)).collect();
-    for link in &mut reader.links {
-        let new: Vec<_> = dns.iter().filter(|server| !link.dns.contains(server)).copied().collect();
-        link.dns.extend(new);
-    }
+    let dns = parse_name_servers(reader, &services);
+    reader.links.iter_mut().for_each(|link| add_missing(&mut link.dns, &dns));
 }
 
 fn parse_link(
@@ -42,45 +61,76 @@ fn parse_link(
         return None;
     }
     let mut link = Link { id: id.to_owned(), line: node.line, ..Link::default() };
-    link.match_mac =
-        Some(reader.parse_mac("links.ethernet_mac_address", node.get("ethernet_mac_address").unwrap_or(node))?);
-    let mtu = node.get("mtu").filter(|mtu| mtu.value != DocumentValue::Null);
-    link.mtu = mtu.and_then(|mtu| reader.parse_number("links.mtu", mtu, 65535));
-    for network in networks {
-        match network.get("type").and_then(DocumentNode::as_text) {
-            Some("ipv4_dhcp") => link.dhcp4 = true,
-            Some("ipv6_dhcp" | "ipv6_dhcpv6-stateful" | "ipv6_dhcpv6-stateless") => {
-                (link.dhcp6, link.accept_ra) = (true, Some(true));
-            }
-            Some("ipv6_slaac") => link.accept_ra = Some(true),
-            Some(kind @ ("ipv4" | "ipv6")) => {
-                // Router advertisements are not needed where the platform gives all addresses.
-                link.accept_ra = link.accept_ra.or((kind == "ipv6").then_some(false));
-                link.addresses.extend(version1::parse_static_address(reader, "networks", network));
-            }
-            _ => reader.add_invalid_value(
-                "networks.type",
-                network.get("type").unwrap_or(network),
-                "ipv4, ipv4_dhcp, ipv6 or ipv6_slaac",
-            ),
-        }
-        if let Some(routes) = network.get("routes") {
-            for route in reader.list_items("networks.routes", routes) {
-                link.routes.extend(version1::parse_route(reader, "networks.routes", route));
-            }
-        }
-        if let Some(services) = network.get("services") {
-            for service in reader.list_items("networks.services", services) {
-                link.dns.extend(parse_name_servers(reader, service));
-            }
+    match (node.get_given("ethernet_mac_address"), node.get_given("name")) {
+        (Some(mac), _) => link.match_mac = Some(reader.parse_mac("links.ethernet_mac_address", mac)?),
+        (None, Some(name)) => link.match_name = Some(reader.parse_interface_name("links.name", name)?),
+        (None, None) => {
+            reader.add_invalid_member("links.ethernet_mac_address", node, "the card's hardware address");
+            return None;
         }
     }
+    link.mtu = node.get_given("mtu").and_then(|mtu| reader.parse_number("links.mtu", mtu, 65535));
+    networks.iter().for_each(|network| read_network(reader, &mut link, network));
     Some(link)
 }
 
-fn parse_name_servers(reader: &mut NetworkConfigReader<'_>, service: &DocumentNode) -> Vec<std::net::IpAddr> {
-    match (service.get("type").and_then(DocumentNode::as_text), service.get("address")) {
-        (Some("dns"), Some(address)) => reader.parse_addresses("services.address", address),
-        _ => Vec::new(),
+fn read_network(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &DocumentNode) {
+    for (key, _) in node.list_other_entries(&NETWORK_KEYS) {
+        reader.fragment.add_not_applied(&format!("networks.{key}"));
+    }
+    let services = reader.list_member_items("networks.services", node);
+    link.dns.extend(parse_name_servers(reader, &services));
+    if let Some(servers) = node.get_given("dns_nameservers") {
+        add_missing(&mut link.dns, &reader.parse_addresses("networks.dns_nameservers", servers));
+    }
+    if let Some(domains) = node.get_given("dns_search") {
+        add_missing(&mut link.search, &reader.parse_domains("networks.dns_search", domains));
+    }
+    let metric = node.get_given("metric").and_then(|metric| reader.parse_number("networks.metric", metric, u32::MAX));
+    let route_keys = [&version1::ROUTE_KEYS[..], &["services"]].concat();
+    for route in reader.list_member_items("networks.routes", node) {
+        reader.check_stray_keys(route, &route_keys, "a route with network, netmask and gateway");
+        link.routes.extend(version1::parse_route(reader, "networks.routes", route, metric));
+        let services = reader.list_member_items("networks.routes.services", route);
+        add_missing(&mut link.dns, &parse_name_servers(reader, &services));
+    }
+    let dhcp_metric = metric.map(|metric| format!("RouteMetric={metric}"));
+    match node.get("type").and_then(DocumentNode::as_text) {
+        Some("ipv4_dhcp") => {
+            link.dhcp4 = true;
+            link.dhcp4_options.extend(dhcp_metric);
+        }
+        Some("ipv6_dhcp" | "ipv6_dhcpv6-stateful" | "ipv6_dhcpv6-stateless") => {
+            (link.dhcp6, link.accept_ra) = (true, Some(true));
+            link.dhcp6_options.extend(dhcp_metric);
+        }
+        Some("ipv6_slaac") => {
+            (link.slaac, link.accept_ra) = (true, Some(true));
+            link.dhcp6_options.extend(dhcp_metric);
+        }
+        Some(kind @ ("ipv4" | "ipv6" | "static" | "static6")) => {
+            // Router advertisements are not needed where the platform gives all addresses.
+            link.accept_ra = link.accept_ra.or(kind.ends_with('6').then_some(false));
+            link.addresses.extend(version1::parse_static_address(reader, "networks", node));
+            let gateway = node.get_given("gateway").and_then(|via| reader.parse_address("networks.gateway", via));
+            if !link.routes.iter().any(|route| route.to.is_none() && route.via == gateway) {
+                link.routes.extend(gateway.map(|via| Route::default_via(via, metric)));
+            }
+        }
+        _ => reader.add_invalid_member("networks.type", node, "ipv4, ipv4_dhcp, ipv6 or ipv6_slaac"),
+    }
+}
+
+fn parse_name_servers(reader: &mut NetworkConfigReader<'_>, services: &[&DocumentNode]) -> Vec<IpAddr> {
+    let dns = services.iter().filter(|service| service.get("type").and_then(DocumentNode::as_text) == Some("dns"));
+    let addresses = dns.filter_map(|service| service.get_given("address"));
+    addresses.flat_map(|address| reader.parse_addresses("services.address", address)).collect()
+}
+
+/// Platforms repeat name servers and domains in several places.
+fn add_missing<T: Clone + Ord>(list: &mut Vec<T>, items: &[T]) {
+    if !items.is_empty() {
+        let present: BTreeSet<T> = list.iter().cloned().collect();
+        list.extend(items.iter().filter(|item| !present.contains(item)).cloned());
     }
 }

@@ -5,6 +5,12 @@ use std::fmt::Write as _;
 use crate::settings::NetworkdFile;
 use crate::sources::network::{Link, Route};
 
+const HEADER: &str = "# Written by kubeboot from network-config, rendering 2.\n";
+/// Pinned files with this header have no default metric, no client identifier and no `Kind=`.
+const FIRST_HEADER: &str = "# Written by kubeboot from network-config.\n";
+/// netplan's metric for routes from DHCP. People choose the metrics of their other routes to fit it.
+const DHCP_ROUTE_METRIC: &str = "100";
+
 /// Renders the file. Its name sorts before the image's own files, so it takes precedence. The number makes the name
 /// unique, and puts the first entry for a card first.
 pub fn render_networkd_file((index, link): (usize, &Link)) -> NetworkdFile {
@@ -18,8 +24,14 @@ pub fn render_networkd_file((index, link): (usize, &Link)) -> NetworkdFile {
 }
 
 fn render_link(link: &Link) -> String {
-    let mut out = String::from("# Written by kubeboot from network-config.\n[Match]\n");
-    write_setting(&mut out, "MACAddress", link.match_mac.as_deref());
+    let mut out = format!("{HEADER}[Match]\n");
+    // Not every card has a permanent address, so the card is matched by its address before and after a change.
+    if let Some(mac) = &link.match_mac {
+        let both = link.new_mac.as_ref().map(|new| format!("{mac} {new}"));
+        write_setting(&mut out, "MACAddress", Some(both.as_ref().unwrap_or(mac)));
+        // A VLAN or a bridge on the card has the same address.
+        out += "Kind=!*\n";
+    }
     write_setting(&mut out, "Name", link.match_name.as_deref());
     write_setting(&mut out, "Driver", link.match_driver.as_deref());
     if link.mtu.is_some() || link.optional || link.new_mac.is_some() {
@@ -40,6 +52,7 @@ fn render_link(link: &Link) -> String {
     // router would add others, and systemd-networkd would wait 12 s for one.
     let accept_ra = link.accept_ra.unwrap_or(link.dhcp4 || link.dhcp6);
     write_setting(&mut out, "IPv6AcceptRA", Some(if accept_ra { "yes" } else { "no" }));
+    write_setting(&mut out, "IPv6MTUBytes", link.ipv6_mtu);
     // As in the image's own file for network cards.
     write_setting(&mut out, "KeepConfiguration", (link.dhcp4 || link.dhcp6).then_some("dynamic"));
     for (address, prefix) in &link.addresses {
@@ -49,17 +62,35 @@ fn render_link(link: &Link) -> String {
         write_setting(&mut out, "DNS", Some(server));
     }
     write_setting(&mut out, "Domains", (!link.search.is_empty()).then(|| link.search.join(" ")));
+    out += &render_dhcp(link);
+    for route in &link.routes {
+        out += &render_route(route);
+    }
+    out
+}
+
+fn render_dhcp(link: &Link) -> String {
+    let mut out = String::new();
     if link.dhcp4 {
         // If a key is repeated, its last value counts.
         out += "\n[DHCPv4]\nUseDomains=yes\nUseMTU=yes\n";
         link.dhcp4_options.iter().for_each(|option| out += &format!("{option}\n"));
+        // Some servers find a reservation only by the client identifier. The default one changes with the machine ID.
+        for (name, default) in [("RouteMetric", DHCP_ROUTE_METRIC), ("ClientIdentifier", "mac")] {
+            let is_given = link.dhcp4_options.iter().any(|option| option.starts_with(name));
+            write_setting(&mut out, name, (!is_given).then_some(default));
+        }
     }
-    if link.dhcp6 && !link.dhcp6_options.is_empty() {
+    let options: Vec<&String> =
+        link.dhcp6_options.iter().filter(|option| !option.starts_with("RouteMetric=")).collect();
+    if link.dhcp6 && !options.is_empty() {
         out += "\n[DHCPv6]\n";
-        link.dhcp6_options.iter().for_each(|option| out += &format!("{option}\n"));
+        options.iter().for_each(|option| out += &format!("{option}\n"));
     }
-    for route in &link.routes {
-        out += &render_route(route);
+    // IPv6 routes come from router advertisements, also with DHCPv6.
+    if link.dhcp6 || link.slaac {
+        let metric = link.dhcp6_options.iter().find_map(|option| option.strip_prefix("RouteMetric="));
+        out += &format!("\n[IPv6AcceptRA]\nRouteMetric={}\n", metric.unwrap_or(DHCP_ROUTE_METRIC));
     }
     out
 }
@@ -80,4 +111,27 @@ fn write_setting(out: &mut String, name: &str, value: Option<impl std::fmt::Disp
         // Writing to a String can't fail.
         let _ = writeln!(out, "{name}={value}");
     }
+}
+
+/// Returns whether pinned files come from the same network-config as those that were rendered now.
+pub fn is_same_network(pinned: &[NetworkdFile], now: &[NetworkdFile]) -> bool {
+    let is_same_file = |(pinned, now): (&NetworkdFile, &NetworkdFile)| {
+        if !pinned.text.starts_with(FIRST_HEADER) {
+            return pinned == now;
+        }
+        let [(pinned_defaults, pinned_others), (defaults, others)] = [pinned, now].map(split_defaulted_lines);
+        pinned.name == now.name && pinned_others == others && pinned_defaults.iter().all(|line| defaults.contains(line))
+    };
+    pinned.len() == now.len() && pinned.iter().zip(now).all(is_same_file)
+}
+
+/// Splits a file's settings into those for which the first rendering had no default, and the others.
+fn split_defaulted_lines(file: &NetworkdFile) -> (Vec<&str>, Vec<&str>) {
+    let settings = file.text.lines().filter(|line| line.contains('='));
+    settings
+        // A second address repeats that of `[Link]`.
+        .filter_map(|line| if line.starts_with("MACAddress=") { line.split(' ').next() } else { Some(line) })
+        .partition(|line| {
+            ["ClientIdentifier=", "Kind=", "Metric=", "RouteMetric="].iter().any(|key| line.starts_with(key))
+        })
 }

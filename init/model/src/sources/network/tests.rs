@@ -75,3 +75,111 @@ ethernets:
     ));
     insta::assert_snapshot!(render_config("version: 3\n"));
 }
+
+/// Checks that the outcome, on one line, has each text. `!` before a text: the outcome lacks it.
+#[track_caller]
+fn assert_outcome(config: &str, texts: &[&str]) {
+    let outcome = render_config(config).split_whitespace().collect::<Vec<_>>().join(" ");
+    for text in texts {
+        assert_eq!(outcome.contains(text.trim_start_matches('!')), !text.starts_with('!'), "{text}: {outcome}");
+    }
+}
+
+fn make_version1(subnets: &str) -> String {
+    format!("version: 1\nconfig:\n- {{type: physical, name: a, subnets: [{subnets}], mtu: 1500}}\n")
+}
+
+fn make_version2(card: &str) -> String {
+    format!("version: 2\nethernets: {{a: {{{card}}}}}\n")
+}
+
+fn make_openstack(network: &str) -> String {
+    format!("links: [{{id: a, ethernet_mac_address: '52:54:00:00:00:01'}}]\nnetworks: [{{link: a, {network}}}]\n")
+}
+
+#[test]
+fn dhcp_has_netplans_metric_and_the_mac_unless_told_otherwise() {
+    for config in [make_version1("{type: dhcp}"), make_version2("dhcp4: true"), make_openstack("type: ipv4_dhcp")] {
+        assert_outcome(&config, &["RouteMetric=100 ClientIdentifier=mac"]);
+    }
+    for config in [make_version1("{type: dhcp6}"), make_version2("dhcp6: true"), make_openstack("type: ipv6_slaac")] {
+        assert_outcome(&config, &["[IPv6AcceptRA] RouteMetric=100", "!ClientIdentifier"]);
+    }
+    for config in [
+        make_version1("{type: dhcp6, metric: 7}"),
+        make_version2("dhcp6: true, dhcp6-overrides: {route-metric: 7}"),
+        make_openstack("type: ipv4_dhcp, metric: 7"),
+    ] {
+        assert_outcome(&config, &["RouteMetric=7", "!=100"]);
+    }
+    assert_outcome(&make_version2("dhcp4: true, dhcp-identifier: duid"), &["ClientIdentifier=duid", "!=mac"]);
+}
+
+#[test]
+fn card_still_matches_after_its_address_is_changed() {
+    let card = "match: {macaddress: '52:54:00:00:00:01'}, macaddress: '52:54:00:00:00:02'";
+    assert_outcome(&make_version2(card), &["[Match] MACAddress=52:54:00:00:00:01 52:54:00:00:00:02 Kind=!*"]);
+}
+
+#[test]
+fn misplaced_and_missing_keys_are_named() {
+    let dhcp = make_version1("{type: dhcp}");
+    for (config, text) in [
+        ("network: {version: 2}\nens19: {adresses: [10.0.0.5/24]}".to_owned(), "ens19: found a key"),
+        (dhcp.clone() + "routes: [{gateway: 10.0.0.1}]", "routes: found a key"),
+        (dhcp.clone() + "- {type: nameserver, addresses: [10.0.0.1]}", "nameserver.addresses: found a key"),
+        (dhcp.clone() + "- {type: route, network: 10.0.0.0/8, metrik: 5}", "route.metrik: found a key"),
+        (dhcp.replace("name: a, ", ""), "name: found no key name"),
+        (dhcp.replace("version: 1", ""), "version: found no key version"),
+        ("version: 1".to_owned(), "config: found no key config"),
+        (make_openstack("type: ipv4_dhcp").replace("link: a", "link: b"), "networks.link: found \"b\""),
+        (make_openstack("type: ipv4"), "networks.ip_address: found no key"),
+    ] {
+        assert_outcome(&config, &[&format!("problem: network-config {text}")]);
+    }
+}
+
+#[test]
+fn openstack_network_gives_gateway_and_name_servers_once() {
+    let network = "type: ipv4, ip_address: 10.0.0.5, gateway: 10.0.0.1, dns_nameservers: [10.0.0.2], dns_search: [lan], \
+                   routes: [{network: 0.0.0.0, gateway: 10.0.0.1, services: [{type: dns, address: 10.0.0.2}]}]";
+    assert_outcome(&make_openstack(network), &["/24 DNS=10.0.0.2 Domains=lan [Route] Gateway=10.0.0.1", "!.1 [Route]"]);
+}
+
+#[test]
+fn gateways_outside_the_network_are_on_the_link() {
+    let with_gateway = |gateway| make_version2(&format!("addresses: [10.0.0.5/24, 'fd00::5/64'], {gateway}"));
+    assert_outcome(&with_gateway("gateway6: 'fd01::1'"), &["GatewayOnLink=yes", "typing error", "!problem"]);
+    assert_outcome(&with_gateway("gateway6: '::'"), &["Destination=::/0", "warning", "!Gateway"]);
+    assert_outcome(&with_gateway("gateway4: 255.255.255.0"), &["problem", "a router's address"]);
+}
+
+#[test]
+fn netplans_own_keys_are_called_unsupported() {
+    for (card, severity) in [
+        ("virtual-function-count: 4", "!problem"),
+        ("routes: [{to: 10.0.0.0/8, advertised-mss: 1400}]", "!problem"),
+        ("routes: [{to: 10.0.0.0/8, type: blackhole}]", "problem"),
+        ("auth: {method: ttls}", "problem"),
+    ] {
+        assert_outcome(&make_version2(card), &["not supported", "!does not exist", severity]);
+    }
+}
+
+#[test]
+fn subnet_gives_its_metric_to_routes_and_its_mtu_to_its_family() {
+    let subnets = "{type: static, address: 10.0.0.5, metric: 7, mtu: 9000, routes: [{network: 10.1.0.0/16}, \
+                   {network: 10.2.0.0/16, metric: 8}]}, {type: static, address: 'fd00::5', mtu: 1480}";
+    let texts = ["[Link] MTUBytes=9000", "IPv6MTUBytes=1480", "10.1.0.0/16 Metric=7", "10.2.0.0/16 Metric=8"];
+    assert_outcome(&make_version1(subnets), &texts);
+}
+
+#[test]
+fn long_lists_get_one_error() {
+    let addresses = |count| make_version2(&format!("addresses: [{}]", "10.0.0.5/24,".repeat(count)));
+    assert_outcome(&addresses(128), &["!problem"]);
+    assert_outcome(&addresses(129), &["129 entries, expected at most 128"]);
+    assert_outcome(&(make_version1("") + &"- {type: loopback}\n".repeat(128)), &["at most 128"]);
+    let search = make_version2(&format!("nameservers: {{search: '{}'}}", "a! ".repeat(20_000)));
+    assert_eq!(render_config(&search).matches("problem").count(), 1);
+}

@@ -3,19 +3,22 @@
 use std::net::IpAddr;
 
 use crate::settings::Cidr;
-use crate::sources::network::{
-    Link, MAX_ENTRIES, NetworkConfigReader, Route, count_address_bits, parse_cidr, parse_prefix_length,
-};
+use crate::sources::network::{Link, NetworkConfigReader, Route, count_address_bits, parse_cidr, parse_prefix_length};
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
 /// Keys of a subnet that do not affect how the machine is reached.
 const IGNORED_SUBNET_KEYS: [&str; 4] = ["broadcast", "scope", "pointopoint", "control"];
 
+/// The keys of a route. MAAS writes `id` on every entry.
+pub(super) const ROUTE_KEYS: [&str; 9] =
+    ["type", "id", "network", "destination", "netmask", "prefix", "gateway", "metric", "on-link"];
+
 pub fn read_devices(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
-    let Some(DocumentNode { value: DocumentValue::List(items), .. }) = node.get("config") else {
-        return reader.add_invalid_value("config", node, "a list of devices");
+    reader.check_stray_keys(node, &["version", "config"], "only version and config in version 1");
+    let Some(DocumentNode { value: DocumentValue::List(items), line }) = node.get("config") else {
+        return reader.add_invalid_member("config", node, "a list of devices");
     };
-    let items = &items[..items.len().min(MAX_ENTRIES)];
+    let items = reader.limit_entries("config", *line, items);
     for item in items {
         match item.get("type").and_then(DocumentNode::as_text) {
             Some("physical") => {
@@ -24,14 +27,10 @@ pub fn read_devices(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
                 }
             }
             Some("loopback" | "nameserver" | "route") => {}
-            Some("bond" | "bridge" | "vlan") => {
-                reader.add_invalid_value(
-                    "type",
-                    item.get("type").unwrap_or(item),
-                    "physical: this release sets up Ethernet interfaces only",
-                );
+            Some("bond" | "bridge" | "vlan" | "infiniband") => {
+                reader.add_invalid_member("type", item, "physical: this release sets up Ethernet interfaces only");
             }
-            _ => reader.add_invalid_value("type", item.get("type").unwrap_or(item), "physical, nameserver or route"),
+            _ => reader.add_invalid_member("type", item, "physical, nameserver or route"),
         }
     }
     // Name servers and routes outside the interfaces apply to those that were read.
@@ -46,9 +45,12 @@ pub fn read_devices(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
 
 /// Adds name servers to the interface that they name, or to all interfaces.
 fn add_name_servers(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
+    for (key, value) in node.list_other_entries(&["type", "id", "address", "search", "interface"]) {
+        reader.add_unsupported_key("nameserver", key, value, &[]);
+    }
     let dns = node.get("address").map(|node| reader.parse_addresses("nameserver.address", node)).unwrap_or_default();
     let search = node.get("search").map(|node| reader.parse_domains("nameserver.search", node)).unwrap_or_default();
-    let interface = node.get("interface").and_then(DocumentNode::as_text);
+    let interface = node.get_given("interface").and_then(DocumentNode::as_text);
     let is_meant = |link: &Link| interface.is_none_or(|name| name == link.id);
     if !reader.links.iter().any(is_meant) {
         reader.fragment.add_not_applied("name servers for a card that network-config does not describe");
@@ -59,47 +61,46 @@ fn add_name_servers(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     }
 }
 
-/// Adds a route to the interface whose network contains the route's gateway.
+/// Adds a route to the interface whose network contains the route's gateway, or to the only interface.
 fn add_global_route(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
-    let Some(route) = parse_route(reader, "route", node) else { return };
+    check_route_keys(reader, "route", node);
+    let Some(route) = parse_route(reader, "route", node, None) else { return };
+    let is_only_link = reader.links.len() == 1;
     let reaches_gateway = |link: &&mut Link| {
         let is_in_network = |gateway| {
             link.addresses.iter().any(|(address, prefix)| Cidr { address: *address, prefix: *prefix }.contains(gateway))
         };
-        route.via.is_some_and(is_in_network)
+        is_only_link || route.via.is_some_and(is_in_network)
     };
     match reader.links.iter_mut().find(reaches_gateway) {
         Some(link) => link.routes.push(route),
-        None => reader.add_invalid_value(
-            "route.gateway",
-            node.get("gateway").unwrap_or(node),
-            "a gateway within the network of an interface's address",
-        ),
+        None => {
+            reader.add_invalid_member("route.gateway", node, "a gateway within the network of an interface's address")
+        }
     }
 }
 
 fn parse_physical(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) -> Option<Link> {
     let mut link = Link { line: node.line, ..Link::default() };
     let DocumentValue::Map(entries) = &node.value else { return None };
-    for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
+    for (key, value) in entries.iter().filter(|(_, value)| !value.is_empty()) {
         match key.as_str() {
-            "type" => {}
+            "type" | "id" | "subnets" => {}
             "name" => link.id = reader.parse_interface_name("name", value)?,
             "mac_address" => link.match_mac = reader.parse_mac("mac_address", value),
             "mtu" => link.mtu = reader.parse_number("mtu", value, 65535),
             "accept-ra" => link.accept_ra = Some(reader.parse_flag("accept-ra", value)),
-            "subnets" => {
-                for item in reader.list_items("subnets", value) {
-                    read_subnet(reader, &mut link, item);
-                }
-            }
             other => {
                 reader.add_unsupported_key("physical", other, value, &["params", "wakeonlan", "keep_configuration"])
             }
         }
     }
+    // Last, because a subnet's MTU takes precedence over the device's.
+    for item in reader.list_member_items("subnets", node) {
+        read_subnet(reader, &mut link, item);
+    }
     if link.id.is_empty() {
-        reader.add_invalid_value("name", node, "a device with a name");
+        reader.add_invalid_member("name", node, "a device with a name");
         return None;
     }
     if link.match_mac.is_none() {
@@ -113,9 +114,10 @@ fn read_subnet(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &Doc
         return reader.add_invalid_value("subnets", node, "a group with type");
     };
     let kind = node.get("type").and_then(DocumentNode::as_text).unwrap_or_default();
-    let metric = node.get("metric").filter(|node| node.value != DocumentValue::Null);
-    let metric = metric.and_then(|node| reader.parse_number("subnets.metric", node, u32::MAX));
+    let metric = node.get_given("metric").and_then(|node| reader.parse_number("subnets.metric", node, u32::MAX));
     let dhcp_metric = metric.map(|metric| format!("RouteMetric={metric}"));
+    let is_ipv6 =
+        kind.contains('6') || find_address(node).and_then(DocumentNode::as_text).is_some_and(|it| it.contains(':'));
     match kind {
         "dhcp" | "dhcp4" => {
             link.dhcp4 = true;
@@ -124,41 +126,50 @@ fn read_subnet(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &Doc
         "dhcp6" | "ipv6_dhcpv6-stateful" | "ipv6_dhcpv6-stateless" => {
             link.dhcp6 = true;
             link.accept_ra.get_or_insert(true);
+            link.dhcp6_options.extend(dhcp_metric);
         }
-        "ipv6_slaac" => link.accept_ra = Some(true),
+        "ipv6_slaac" => {
+            (link.slaac, link.accept_ra) = (true, Some(true));
+            link.dhcp6_options.extend(dhcp_metric);
+        }
         "manual" => {}
         "static" | "static6" => link.addresses.extend(parse_static_address(reader, "subnets", node)),
         _ => {
-            return reader.add_invalid_value(
+            return reader.add_invalid_member(
                 "subnets.type",
-                node.get("type").unwrap_or(node),
+                node,
                 "dhcp, dhcp4, dhcp6, ipv6_slaac, static, static6 or manual",
             );
         }
     }
-    for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
+    for (key, value) in entries.iter().filter(|(_, value)| !value.is_empty()) {
         match key.as_str() {
-            "address" | "ip_address" if !kind.starts_with("static") && !value.is_empty() => {
+            "address" | "ip_address" if !kind.starts_with("static") => {
                 reader.add_invalid_value("subnets.address", value, &format!("none with type: {kind}, or type: static"));
             }
             "type" | "address" | "ip_address" | "netmask" | "prefix" | "metric" | "ipv4" | "ipv6" => {}
-            "gateway" | "mtu" if value.is_empty() => {}
             "control" if matches!(value.as_text(), Some("auto")) => {}
             "gateway" => {
                 let via = reader.parse_address("subnets.gateway", value);
                 link.routes.extend(via.map(|via| Route::default_via(via, metric)));
             }
+            "mtu" if is_ipv6 => link.ipv6_mtu = reader.parse_number("subnets.mtu", value, 65535),
             "mtu" => link.mtu = reader.parse_number("subnets.mtu", value, 65535),
             "dns_nameservers" => link.dns.extend(reader.parse_addresses("subnets.dns_nameservers", value)),
             "dns_search" => link.search.extend(reader.parse_domains("subnets.dns_search", value)),
             "routes" => {
                 for item in reader.list_items("subnets.routes", value) {
-                    link.routes.extend(parse_route(reader, "subnets.routes", item));
+                    check_route_keys(reader, "subnets.routes", item);
+                    link.routes.extend(parse_route(reader, "subnets.routes", item, metric));
                 }
             }
             other => reader.add_unsupported_key("subnets", other, value, &IGNORED_SUBNET_KEYS),
         }
     }
+}
+
+fn find_address(subnet: &DocumentNode) -> Option<&DocumentNode> {
+    subnet.get_given("address").or_else(|| subnet.get_given("ip_address"))
 }
 
 /// Parses a static address. Its prefix length follows a slash, or is in `prefix` or `netmask`. The default is /24, and
@@ -168,8 +179,9 @@ pub(super) fn parse_static_address(
     group: &str,
     node: &DocumentNode,
 ) -> Option<(IpAddr, u8)> {
-    let Some(address) = node.get("address").or_else(|| node.get("ip_address")) else {
-        reader.add_invalid_value(&format!("{group}.address"), node, "an address, because the type is static");
+    let Some(address) = find_address(node) else {
+        let name = if group == "networks" { "ip_address" } else { "address" };
+        reader.add_invalid_member(&format!("{group}.{name}"), node, "an address, because the type is static");
         return None;
     };
     let separate_prefix = parse_separate_prefix(reader, group, node).ok()?;
@@ -185,7 +197,7 @@ fn parse_separate_prefix(
     node: &DocumentNode,
 ) -> Result<Option<u8>, ()> {
     for key in ["prefix", "netmask"] {
-        let Some(value) = node.get(key).filter(|value| value.value != DocumentValue::Null) else { continue };
+        let Some(value) = node.get_given(key) else { continue };
         let length = value.as_text().and_then(parse_prefix_length);
         if length.is_none() {
             reader.add_invalid_value(
@@ -199,10 +211,24 @@ fn parse_separate_prefix(
     Ok(None)
 }
 
-/// Parses a route of version 1 or of OpenStack.
-pub(super) fn parse_route(reader: &mut NetworkConfigReader<'_>, group: &str, node: &DocumentNode) -> Option<Route> {
-    let Some(network) = node.get("network").or_else(|| node.get("destination")) else {
-        reader.add_invalid_value(group, node, "a route with destination and gateway");
+fn check_route_keys(reader: &mut NetworkConfigReader<'_>, group: &str, node: &DocumentNode) {
+    for (key, value) in node.list_other_entries(&ROUTE_KEYS) {
+        reader.add_unsupported_key(group, key, value, &["scope", "mtu"]);
+        if let Some((_, name)) = [("to", "network"), ("via", "gateway")].iter().find(|(netplan, _)| netplan == key) {
+            reader.set_last_fix(format!("write {name} instead of {key}, which is a key of version 2"));
+        }
+    }
+}
+
+/// Parses a route of version 1 or of OpenStack. Without a metric of its own, it has its subnet's.
+pub(super) fn parse_route(
+    reader: &mut NetworkConfigReader<'_>,
+    group: &str,
+    node: &DocumentNode,
+    subnet_metric: Option<u32>,
+) -> Option<Route> {
+    let Some(network) = node.get_given("network").or_else(|| node.get_given("destination")) else {
+        reader.add_invalid_member(&format!("{group}.network"), node, "a route with network and gateway");
         return None;
     };
     let separate_prefix = parse_separate_prefix(reader, group, node).ok()?;
@@ -219,12 +245,18 @@ pub(super) fn parse_route(reader: &mut NetworkConfigReader<'_>, group: &str, nod
             }
         },
     };
-    let get_value = |key: &str| node.get(key).filter(|value| value.value != DocumentValue::Null);
-    let (gateway, metric) = (get_value("gateway"), get_value("metric"));
+    let (gateway, metric) = (node.get_given("gateway"), node.get_given("metric"));
+    if to.is_none() && gateway.is_none() {
+        reader.add_warning(node.line, "a default route without a gateway was not applied".to_owned());
+        return None;
+    }
     Some(Route {
         to,
         via: gateway.and_then(|node| reader.parse_address(&format!("{group}.gateway"), node)),
-        metric: metric.and_then(|node| reader.parse_number(&format!("{group}.metric"), node, u32::MAX)),
+        metric: metric
+            .and_then(|node| reader.parse_number(&format!("{group}.metric"), node, u32::MAX))
+            .or(subnet_metric),
+        on_link: node.get_given("on-link").is_some_and(|node| reader.parse_flag(&format!("{group}.on-link"), node)),
         ..Route::default()
     })
 }

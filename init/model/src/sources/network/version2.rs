@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use crate::sources::network::{Link, MAX_ENTRIES, NetworkConfigReader, Route};
+use crate::sources::network::{Link, NetworkConfigReader, Route};
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
 /// netplan's other keys of an Ethernet interface. The machine gets its address without them.
-const IGNORED_ETHERNET_KEYS: [&str; 23] = [
+const IGNORED_ETHERNET_KEYS: [&str; 33] = [
     "activation-mode",
     "set-name",
     "wakeonlan",
@@ -30,6 +30,29 @@ const IGNORED_ETHERNET_KEYS: [&str; 23] = [
     "large-receive-offload",
     "networkmanager",
     "openvswitch",
+    "ra-overrides",
+    "wakeonwlan",
+    "hairpin",
+    "port-mac-learning",
+    "neigh-suppress",
+    "link",
+    "virtual-function-count",
+    "embedded-switch-mode",
+    "delay-virtual-functions-rebind",
+    "infiniband-mode",
+];
+
+const OTHER_DEVICE_KINDS: [&str; 10] = [
+    "bonds",
+    "bridges",
+    "dummy-devices",
+    "modems",
+    "nm-devices",
+    "tunnels",
+    "virtual-ethernets",
+    "vlans",
+    "vrfs",
+    "wifis",
 ];
 
 /// netplan's options for DHCP, and systemd's names for them (systemd.network(5)).
@@ -53,14 +76,18 @@ pub fn read_netplan(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
             _ if value.is_empty() => {}
             ("renderer", DocumentValue::Text(text)) if text.as_str() == "networkd" => {}
             ("ethernets", DocumentValue::Map(ethernets)) => {
-                for (id, ethernet) in ethernets.iter().take(MAX_ENTRIES) {
-                    if let Some(link) = parse_ethernet(reader, id, ethernet) {
+                for (id, ethernet) in reader.limit_entries(key, value.line, ethernets) {
+                    if id == "renderer" {
+                        reader.warn_not_applied("ethernets.renderer", ethernet);
+                    } else if let Some(link) = parse_ethernet(reader, id, ethernet) {
                         reader.links.push(link);
                     }
                 }
             }
-            ("bonds" | "bridges" | "vlans" | "wifis" | "modems" | "tunnels" | "vrfs" | "ethernets", _) => {
-                reader.add_invalid_value(key, value, "ethernets: this release sets up Ethernet interfaces only");
+            ("ethernets", _) => reader.add_invalid_value(key, value, "a group with a key for each card"),
+            (kind, _) if OTHER_DEVICE_KINDS.contains(&kind) => {
+                let expected = "ethernets: this release sets up Ethernet interfaces only";
+                reader.add_error(key, value.line, "a kind of device that is not supported".into(), expected);
             }
             ("renderer" | "openvswitch", _) => reader.warn_not_applied(key, value),
             (other, _) => {
@@ -82,6 +109,9 @@ fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &Documen
     let mut link = Link { id: id.to_owned(), line: node.line, ..Link::default() };
     for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
         match key.as_str() {
+            // An empty address stays an error, because the card would get none. `link-local: []` is a request.
+            _ if value.is_empty() && key != "addresses" && key != "link-local" => {}
+            "auth" => reader.add_error(key, value.line, "802.1X, which is not supported".into(), "a port without it"),
             "match" => read_match(reader, &mut link, value),
             "macaddress" => link.new_mac = reader.parse_mac(key, value),
             "dhcp4" => link.dhcp4 = reader.parse_flag(key, value),
@@ -94,7 +124,6 @@ fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &Documen
             },
             "accept-ra" => link.accept_ra = Some(reader.parse_flag(key, value)),
             "optional" => link.optional = reader.parse_flag(key, value),
-            "gateway4" | "gateway6" | "mtu" | "nameservers" if value.is_empty() => {}
             "mtu" => link.mtu = reader.parse_number(key, value, 65535),
             "addresses" => {
                 for item in reader.list_items(key, value) {
@@ -163,7 +192,7 @@ fn parse_dhcp_overrides(reader: &mut NetworkConfigReader<'_>, group: &str, node:
         return Vec::new();
     };
     let mut lines = Vec::new();
-    for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
+    for (key, value) in entries.iter().filter(|(_, value)| !value.is_empty()) {
         if key == "route-metric" {
             let metric = reader.parse_number(&format!("{group}.{key}"), value, u32::MAX);
             lines.extend(metric.map(|metric| format!("RouteMetric={metric}")));
@@ -212,6 +241,7 @@ fn parse_route(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) -> Opt
     let mut route = Route::default();
     for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
         match key.as_str() {
+            "from" | "metric" | "table" | "on-link" | "scope" | "type" if value.is_empty() => {}
             "to" if matches!(value.as_text(), Some("default" | "0.0.0.0" | "0.0.0.0/0" | "::" | "::/0")) => {}
             "to" => route.to = Some(reader.parse_network("routes.to", value)?),
             "via" => route.via = Some(reader.parse_address("routes.via", value)?),
@@ -223,16 +253,18 @@ fn parse_route(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) -> Opt
             // These values are the defaults.
             "scope" if matches!(value.as_text(), Some("link" | "global")) => {}
             "type" if matches!(value.as_text(), Some("unicast")) => {}
+            "scope" => reader.add_invalid_value("routes.scope", value, "link or global: others are not supported"),
+            "type" => reader.add_invalid_value("routes.type", value, "unicast: other types are not supported"),
             other => reader.add_unsupported_key(
                 "routes",
                 other,
                 value,
-                &["mtu", "congestion-window", "advertised-receive-window"],
+                &["mtu", "congestion-window", "advertised-receive-window", "advertised-mss"],
             ),
         }
     }
     if route.to.is_none() && route.via.is_none() {
-        reader.add_invalid_value("routes", node, "a route with to and via");
+        reader.add_invalid_member("routes.via", node, "a route with to and via");
         return None;
     }
     Some(route)
