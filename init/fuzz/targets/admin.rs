@@ -8,7 +8,7 @@ use protocol::admin::frame::{Frame, max_length};
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::known_clusters::KnownClusters;
 use protocol::admin::objects::{AdminObject, UserObject};
-use protocol::admin::private_key_file::SshPrivateKey;
+use protocol::admin::private_key_file::{KeyFileError, SshPrivateKey};
 use protocol::admin::redact::{Redactor, redact_line};
 use protocol::admin::{AdminRequest, ssh_agent};
 
@@ -76,7 +76,12 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         1 => check_request(data),
         2 => check_answers(data),
         3 => {
-            if let Ok(key) = SshPrivateKey::parse(&text) {
+            let key = match SshPrivateKey::parse(&text) {
+                // Only PEM: in OpenSSH's format, the input chooses how long the key derivation takes.
+                Err(KeyFileError::Encrypted(None)) => SshPrivateKey::decrypt(&text, "secret"),
+                other => other,
+            };
+            if let Ok(key) = key {
                 let signature = key.sign(b"message");
                 assert!(!signature.is_empty() && !key.public_key().is_empty());
             }

@@ -80,7 +80,6 @@ pub const CHECKS: &[Check] = &[
     new_check("Clippy reports nothing", linters::run_clippy),
     new_unit_test_check("Every crate's own tests pass", |_| run_unit_tests()),
     new_check("systemd accepts the unit files", |_| unit_files::verify_unit_files()),
-    new_unit_test_check("OpenSSH's agent signs for admins", |_| run_ssh_agent_tests()),
     new_unit_test_check("Other hosts reach pods, and pods the metadata service, only if a setting allows it", |_| {
         run_firewall_tests()
     }),
@@ -94,6 +93,11 @@ pub const CHECKS: &[Check] = &[
     }),
     new_unit_test_check("The Go code's own tests pass", |_| run_go_unit_tests()),
     new_check("go vet reports nothing", linters::run_go_vet),
+    Check {
+        name: "Keys of OpenSSH and PuTTYgen administer a cluster and open its backups",
+        needs_release_programs: true,
+        ..new_unit_test_check("", run_ssh_key_tests)
+    },
     Check {
         name: "Machines join a cluster with a real etcd and API server",
         needs_release_programs: true,
@@ -311,9 +315,10 @@ fn run_namespace_tests(test: &str, profile: BuildProfile) -> Result<TestCounts> 
     run_ignored_tests(&["--lib", test], &variables)
 }
 
-fn run_ssh_agent_tests() -> Result<TestCounts> {
-    host::ensure_packages(&["openssh-client"])?;
-    run_ignored_tests(&["--lib", "real_ssh_agent"], &[])
+fn run_ssh_key_tests(options: CheckOptions) -> Result<TestCounts> {
+    host::ensure_packages(&["age", "openssh-client", "openssl", "putty-tools", "util-linux"])?;
+    let kubeboot = build_kubeboot(&Cache::open()?, options.profile)?.display().to_string();
+    run_ignored_tests(&["--lib", "admin::tests::key_programs::"], &[("KUBEBOOT", &kubeboot)])
 }
 
 fn run_firewall_tests() -> Result<TestCounts> {

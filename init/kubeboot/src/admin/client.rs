@@ -22,7 +22,7 @@ use protocol::enrolment::ssh;
 
 use crate::admin::known_clusters;
 use crate::admin::output::AnswerSink;
-use crate::admin::ssh_identity::{SshIdentity, SshKeySources};
+use crate::admin::ssh_identity::{CandidateKey, SshIdentity, SshKeySources};
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::{client as enrolment_client, tls};
 use crate::etcd::backup::MAX_BACKUP_LENGTH;
@@ -65,6 +65,7 @@ pub struct AdminConnection {
     pub cluster: ClusterRecord,
 }
 
+const KEY_FIX: &str = "name an ssh key with --identity, or use ssh-add.";
 const FAILURE_SUMMARY: &str = "Unable to administer the cluster";
 
 fn build_connection_error(exit: Exit, reason: impl ToString, fix: &str) -> RequestError {
@@ -86,9 +87,7 @@ impl AdminClient {
             build_connection_error(Exit::BadInput, error, fix)
         })?;
         let identities = self.ssh_keys.load_identities();
-        let identities = identities.map_err(|reason| {
-            build_connection_error(Exit::BadInput, reason, "name an ssh key with --identity, or use ssh-add.")
-        })?;
+        let identities = identities.map_err(|reason| build_connection_error(Exit::BadInput, reason, KEY_FIX))?;
         let connection = self.try_addresses_and_keys(&expected, &identities)?;
         let fingerprint = compute_fingerprint(&connection.cluster.identity_public_key());
         let description = match &connection.node {
@@ -124,7 +123,7 @@ impl AdminClient {
     fn try_addresses_and_keys(
         &self,
         expected: &ExpectedCluster,
-        identities: &[SshIdentity],
+        identities: &[CandidateKey],
     ) -> Result<AdminConnection, RequestError> {
         let unreachable = |reason: String| {
             build_connection_error(Exit::Failure, reason, "check the address, and that TCP 7440 is open.")
@@ -133,7 +132,19 @@ impl AdminClient {
             .map_err(|reason| unreachable(format!("the name {} can't be resolved: {reason}", self.host.host)))?;
         let mut last_error = unreachable("it has no address".to_owned());
         for address in addresses {
-            for identity in identities {
+            for (index, key) in identities.iter().enumerate() {
+                // A node would not wait for a passphrase, so the question comes before the connection.
+                let identity = &match key.unlock() {
+                    Ok(identity) => identity,
+                    Err(reason) if index == 0 => {
+                        last_error = build_connection_error(Exit::BadInput, reason, KEY_FIX);
+                        continue;
+                    }
+                    Err(reason) => {
+                        last_error.why.push(reason.to_string());
+                        continue;
+                    }
+                };
                 match connect_with_key(&self.host.host, &address, expected, identity) {
                     Ok(connection) => return Ok(connection),
                     // An admin's key may follow a key that is no admin's.

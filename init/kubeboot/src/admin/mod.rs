@@ -8,6 +8,7 @@ mod inspection;
 pub mod known_clusters;
 mod maintenance;
 pub mod output;
+mod passphrase;
 pub mod recorded_admins;
 pub mod removal;
 pub mod reset;

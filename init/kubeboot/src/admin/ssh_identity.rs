@@ -1,8 +1,10 @@
-//! Finds the user's ssh keys, in OpenSSH key files and in ssh-agent.
+//! Finds the user's ssh keys, in key files and in ssh-agent.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -13,6 +15,7 @@ use protocol::admin::ssh_agent;
 use protocol::enrolment::ssh::{self, SshSignatureError};
 use zeroize::Zeroizing;
 
+use crate::admin::passphrase::unlock_key;
 use crate::sys::error::{Context, HostError};
 
 /// Timeout of ssh-agent. It may have to ask the user, or wait for the user to touch a hardware token.
@@ -40,9 +43,10 @@ impl SshKeySources {
 }
 
 /// An ssh key that can sign. It has no `Debug`, because it may hold a secret.
+#[derive(Clone)]
 pub enum SshIdentity {
     /// A private key from a file.
-    File(SshPrivateKey),
+    File(Arc<SshPrivateKey>),
     /// A key that ssh-agent holds.
     Agent {
         /// ssh-agent's socket.
@@ -81,63 +85,103 @@ impl SshIdentity {
     }
 }
 
+/// A key to try.
+pub enum CandidateKey {
+    Ready(SshIdentity),
+    /// A file with a passphrase, whose key ssh-agent does not hold.
+    Locked {
+        file: PathBuf,
+        text: Zeroizing<String>,
+    },
+}
+
+impl CandidateKey {
+    /// Returns the key, and asks for its passphrase if it has one.
+    ///
+    /// # Errors
+    /// The user does not give the passphrase.
+    pub fn unlock(&self) -> Result<SshIdentity, HostError> {
+        match self {
+            CandidateKey::Ready(identity) => Ok(identity.clone()),
+            CandidateKey::Locked { file, text } => unlock_key(file, text).map(SshIdentity::File),
+        }
+    }
+}
+
 impl SshKeySources {
-    /// Returns the keys to try, in order. If the user named a file, only its key. Otherwise `~/.ssh/id_ed25519`, then
-    /// ssh-agent's keys.
+    /// Returns the keys to try, in order. If the user named a file, only its key. Otherwise `~/.ssh/id_ed25519`,
+    /// ssh-agent's keys, `id_ecdsa` and `id_rsa`, and last those files that need a passphrase.
     ///
     /// # Errors
     /// There is no usable key.
-    pub fn load_identities(&self) -> Result<Vec<SshIdentity>, HostError> {
+    pub fn load_identities(&self) -> Result<Vec<CandidateKey>, HostError> {
         if let Some(file) = &self.identity_file {
             return self.load_identity_file(file).map(|key| vec![key]);
         }
-        let mut identities: Vec<SshIdentity> = Vec::new();
-        let mut reasons = Vec::new();
-        match self.home_directory.as_deref().map(|home| read_key_file(&home.join(".ssh/id_ed25519"))) {
-            Some(Ok(Some(text))) => match SshPrivateKey::parse(&text) {
-                Ok(key) => identities.push(SshIdentity::File(key)),
-                Err(error) => reasons.push(format!("~/.ssh/id_ed25519: {error}")),
-            },
-            Some(Err(error)) => reasons.push(format!("~/.ssh/id_ed25519: {error}")),
-            Some(Ok(None)) => reasons.push("there is no ~/.ssh/id_ed25519".to_owned()),
-            None => reasons.push("HOME is not set".to_owned()),
-        }
-        match self.list_agent_keys() {
-            Ok((_, agent_keys)) if agent_keys.is_empty() => {
-                reasons.push(format!("ssh-agent holds no key of a supported type ({})", ssh::SUPPORTED_KEY_TYPES));
+        let load_file = |name: &str| {
+            let home = self.home_directory.as_ref().ok_or_else(|| HostError::unexpected("HOME is not set"))?;
+            self.load_identity_file(&home.join(".ssh").join(name)).map(|key| vec![key])
+        };
+        let (mut keys, mut reasons) = (Vec::new(), Vec::new());
+        for loaded in [load_file("id_ed25519"), self.load_agent_keys(), load_file("id_ecdsa"), load_file("id_rsa")] {
+            match loaded.map_err(|error| error.to_string()) {
+                Ok(loaded) => keys.extend(loaded),
+                Err(reason) if reasons.contains(&reason) => {}
+                Err(reason) => reasons.push(reason),
             }
-            Ok((socket, agent_keys)) => {
-                let new_keys = agent_keys
-                    .into_iter()
-                    .filter(|key| !identities.iter().any(|identity| identity.public_key() == key));
-                let new_keys: Vec<_> =
-                    new_keys.map(|public_key| SshIdentity::Agent { socket: socket.clone(), public_key }).collect();
-                identities.extend(new_keys);
-                identities.truncate(MAX_KEYS);
-            }
-            Err(error) => reasons.push(error.to_string()),
         }
-        if identities.is_empty() { Err(HostError::unexpected(reasons.join("; "))) } else { Ok(identities) }
+        let mut seen = BTreeSet::new();
+        keys.retain(|key| match key {
+            CandidateKey::Ready(identity) => seen.insert(identity.fingerprint()),
+            CandidateKey::Locked { .. } => true,
+        });
+        // Older nodes reject RSA keys, so these must not push other keys over the limit.
+        keys.sort_by_key(|key| match key {
+            CandidateKey::Ready(identity) => u8::from(ssh::is_rsa_key(identity.public_key())),
+            CandidateKey::Locked { .. } => 2,
+        });
+        keys.truncate(MAX_KEYS);
+        if keys.is_empty() { Err(HostError::unexpected(reasons.join("; "))) } else { Ok(keys) }
     }
 
-    /// Loads the key in a file. If the file has a public key, or a private key with a passphrase, ssh-agent has to
-    /// hold the private key.
-    fn load_identity_file(&self, file: &Path) -> Result<SshIdentity, HostError> {
+    fn load_agent_keys(&self) -> Result<Vec<CandidateKey>, HostError> {
+        let (socket, keys) = self.list_agent_keys()?;
+        if keys.is_empty() {
+            let types = ssh::SUPPORTED_KEY_TYPES;
+            return Err(HostError::unexpected(format!("ssh-agent holds no key of a supported type ({types})")));
+        }
+        let to_candidate = |public_key| CandidateKey::Ready(SshIdentity::Agent { socket: socket.clone(), public_key });
+        Ok(keys.into_iter().map(to_candidate).collect())
+    }
+
+    /// Loads the key in a file. ssh-agent signs for a public key, and for a key with a passphrase if it holds it.
+    fn load_identity_file(&self, file: &Path) -> Result<CandidateKey, HostError> {
         let name = file.display();
         let text = read_key_file(file).context(&name)?;
         let text = text.ok_or_else(|| HostError::unexpected(format!("{name} does not exist")))?;
-        let public_key = match SshPrivateKey::parse(&text) {
-            Ok(key) => return Ok(SshIdentity::File(key)),
-            Err(KeyFileError::Encrypted(public_key) | KeyFileError::UnsupportedType(public_key)) => public_key,
-            Err(KeyFileError::UnknownFormat) => parse_public_key(&text).context(&name)?,
-        };
+        match SshPrivateKey::parse(&text) {
+            Ok(key) => Ok(CandidateKey::Ready(SshIdentity::File(Arc::new(key)))),
+            Err(KeyFileError::Encrypted(public_key)) => {
+                let read_public_file =
+                    || parse_public_key(&read_key_file(&file.with_added_extension("pub")).ok()??).ok();
+                let in_agent = public_key.or_else(read_public_file).and_then(|key| self.find_in_agent(file, key).ok());
+                Ok(in_agent.unwrap_or_else(|| CandidateKey::Locked { file: file.to_owned(), text }))
+            }
+            Err(KeyFileError::UnsupportedType(public_key)) => self.find_in_agent(file, public_key),
+            Err(KeyFileError::UnknownFormat) => self.find_in_agent(file, parse_public_key(&text).context(&name)?),
+            Err(error) => Err(HostError::unexpected(error).context(name)),
+        }
+    }
+
+    fn find_in_agent(&self, file: &Path, public_key: Vec<u8>) -> Result<CandidateKey, HostError> {
+        let name = file.display();
         // ssh-agent may hold this key and sign with it, but no node would accept the signature.
         if let Err(error) = ssh::check_key_type(&public_key) {
             return Err(HostError::unexpected(format!("{name}: {}", describe_unsupported_key(&public_key, error))));
         }
         match self.list_agent_keys() {
             Ok((socket, agent_keys)) if agent_keys.contains(&public_key) => {
-                Ok(SshIdentity::Agent { socket, public_key })
+                Ok(CandidateKey::Ready(SshIdentity::Agent { socket, public_key }))
             }
             Ok(_) => Err(HostError::unexpected(format!(
                 "{name}: ssh-agent does not hold this key; add it with: ssh-add {name}"
@@ -157,16 +201,21 @@ impl SshKeySources {
     }
 }
 
-/// Parses the public key in a file that has no private key in OpenSSH's format.
+/// Parses the public key in a file that has no readable private key.
 fn parse_public_key(text: &str) -> Result<Vec<u8>, HostError> {
     const UNSUPPORTED_FORMATS: [(&str, &str); 3] = [
         ("BEGIN OPENSSH PRIVATE KEY", "a damaged one, or several"),
         ("PuTTY-User-Key-File", "a key in PuTTY's format; export it as an OpenSSH key with PuTTYgen"),
-        ("PRIVATE KEY-----", "a private key in PEM; name its public half, or convert it: ssh-keygen -p -f FILE"),
+        (
+            "PRIVATE KEY-----",
+            "a damaged or unsupported PEM file; name its public half, or convert it: ssh-keygen -p -f FILE",
+        ),
     ];
     let first = text.trim_start().lines().next().unwrap_or_default();
     if let Some((_, description)) = UNSUPPORTED_FORMATS.iter().find(|(marker, _)| first.contains(marker)) {
-        return Err(HostError::unexpected(format!("expected an ssh key in OpenSSH's format, found {description}")));
+        return Err(HostError::unexpected(format!(
+            "expected an ssh key in OpenSSH's format or in PEM, found {description}"
+        )));
     }
     let key = match split_key_lines(text)[..] {
         [line] => {

@@ -47,7 +47,7 @@ pub struct Target {
     /// requests about themselves [env: KUBEBOOT_NODE]
     #[arg(long, value_name = "ADDR", global = true, help_heading = "On another machine")]
     node: Option<String>,
-    /// The ssh key, private or public. By default, ~/.ssh/id_ed25519 and the keys of ssh-agent [env: KUBEBOOT_IDENTITY]
+    /// The ssh key, private or public. By default, the keys in ~/.ssh and in ssh-agent [env: KUBEBOOT_IDENTITY]
     #[arg(long, value_name = "FILE", global = true, help_heading = "On another machine")]
     identity: Option<PathBuf>,
     /// The cluster's fingerprint, 32 hexadecimal digits. Needed only for the first connection

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 
 use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
 use model::paths;
@@ -35,16 +35,27 @@ pub fn create_encrypted_backup(
 ) -> Result<File, HostError> {
     let work = WorkFolder::create(root)?;
     let (snapshot, encrypted) = (work.save_snapshot(root, &this_node.node)?, work.path.join("backup"));
-    let mut age = Command::new(format!("{}/bin/age", paths::RELEASE_MOUNT));
-    age.args(recipients.iter().map(|key| format!("--recipient={key}"))).arg("--output").arg(&encrypted);
+    let age = format!("{}/bin/age", paths::RELEASE_MOUNT);
+    encrypt_file(&age, recipients, &encrypted, |input| write_archive(root, this_node, &snapshot, input))?;
+    Ok(File::open(encrypted)?)
+}
+
+/// Has the program `age` encrypt what `write` writes, for these lines of `authorized_keys`.
+pub(crate) fn encrypt_file(
+    age: &str,
+    recipients: &[String],
+    encrypted: &Path,
+    write: impl FnOnce(ChildStdin) -> Result<(), HostError>,
+) -> Result<(), HostError> {
+    let mut age = Command::new(age);
+    age.args(recipients.iter().map(|key| format!("--recipient={key}"))).arg("--output").arg(encrypted);
     let mut age = age.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().context("can't start age")?;
-    let written = write_archive(root, this_node, &snapshot, age.stdin.take().expect("standard input is piped"));
+    let written = write(age.stdin.take().expect("standard input is piped"));
     let output = age.wait_with_output()?;
     if !output.status.success() {
         return Err(HostError::unexpected(String::from_utf8_lossy(&output.stderr).trim()).context("age failed"));
     }
-    written?;
-    Ok(File::open(encrypted)?)
+    written
 }
 
 fn write_archive(

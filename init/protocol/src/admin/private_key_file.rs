@@ -1,119 +1,90 @@
-//! Reads private keys in OpenSSH's format (`PROTOCOL.key`, `openssh-key-v1`): Ed25519 without a passphrase. For
-//! other keys, ssh-agent signs.
+//! Reads private ssh keys, with or without a passphrase: in OpenSSH's format, and in the PEM formats that clouds and
+//! PuTTYgen write.
 
-use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+mod pem;
+mod signing;
+
+pub use signing::SshPrivateKey;
+use ssh_key::PrivateKey;
+use ssh_key::encoding::{Decode as _, Decoder};
+use ssh_key::private::KeypairData;
 use zeroize::Zeroizing;
-
-use crate::enrolment::ssh::{self, SshReader};
 
 /// Longest key file, in bytes.
 pub const MAX_FILE_LENGTH: usize = 16 << 10;
 
-const BEGIN: &str = "-----BEGIN OPENSSH PRIVATE KEY-----";
-const END: &str = "-----END OPENSSH PRIVATE KEY-----";
-const MAGIC: &[u8] = b"openssh-key-v1\0";
-const KEY_TYPE: &[u8] = b"ssh-ed25519";
-
-/// Why a key file can't be used without ssh-agent.
+/// Why a key file gives no key that can sign.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyFileError {
-    /// The file is not a private key in OpenSSH's format.
-    #[error("expected a private key in OpenSSH's format, found something else")]
+    #[error("expected a private key in OpenSSH's format or in PEM, found something else")]
     UnknownFormat,
-    /// A passphrase protects the key. Contains its public key (SSH wire format), which is readable.
-    #[error("a passphrase protects it; ssh-agent can sign with it, after: ssh-add")]
-    Encrypted(Vec<u8>),
-    /// The key has another type. Contains its public key (SSH wire format), which is readable.
-    #[error("its type is not ssh-ed25519; ssh-agent can sign with it, after: ssh-add")]
+    /// Contains the public key (SSH wire format), if the format leaves it readable.
+    #[error("a passphrase protects it")]
+    Encrypted(Option<Vec<u8>>),
+    #[error("the passphrase is wrong")]
+    WrongPassphrase,
+    /// The key is on a token, or has another type or size. Contains its public key (SSH wire format).
+    #[error("kubeboot can't sign with a key of this type or size")]
     UnsupportedType(Vec<u8>),
-}
-
-/// An Ed25519 SSH key that can sign. It has no `Debug`, because it holds a secret.
-pub struct SshPrivateKey {
-    key_pair: Ed25519KeyPair,
-    public_key: Vec<u8>,
+    #[error(
+        "expected an RSA key of 2048 to 8192 bits, Ed25519, or ECDSA P-256 or P-384, found another or a damaged one"
+    )]
+    UnsupportedPemKey,
 }
 
 impl SshPrivateKey {
-    /// Reads the text of a key file.
+    /// Reads the text of a key file without a passphrase.
     ///
     /// # Errors
     /// [`KeyFileError`].
     pub fn parse(text: &str) -> Result<Self, KeyFileError> {
-        let blob = decode_armor(text).ok_or(KeyFileError::UnknownFormat)?;
-        let (cipher, public, private) = split_key_file(&blob).ok_or(KeyFileError::UnknownFormat)?;
-        if cipher != b"none" {
-            return Err(KeyFileError::Encrypted(public.to_vec()));
+        read_key(text, None)
+    }
+
+    /// Reads the text of a key file with a passphrase.
+    ///
+    /// # Errors
+    /// [`KeyFileError`].
+    pub fn decrypt(text: &str, passphrase: &str) -> Result<Self, KeyFileError> {
+        read_key(text, Some(passphrase))
+    }
+}
+
+fn read_key(text: &str, passphrase: Option<&str>) -> Result<SshPrivateKey, KeyFileError> {
+    let block = (text.len() <= MAX_FILE_LENGTH).then(|| pem::PemBlock::parse(text));
+    let block = block.flatten().ok_or(KeyFileError::UnknownFormat)?;
+    match block.label {
+        "OPENSSH PRIVATE KEY" => read_openssh_key(&block.contents, passphrase),
+        "RSA PRIVATE KEY" | "EC PRIVATE KEY" | "PRIVATE KEY" => {
+            SshPrivateKey::from_der(&block.decrypt(passphrase)?).ok_or(KeyFileError::UnsupportedPemKey)
         }
-        if SshReader(public).read_string() != Some(KEY_TYPE) {
-            return Err(KeyFileError::UnsupportedType(public.to_vec()));
-        }
-        let seed = read_seed(private, public).ok_or(KeyFileError::UnknownFormat)?;
-        let key_pair = Ed25519KeyPair::from_seed_unchecked(seed.as_ref()).map_err(|_| KeyFileError::UnknownFormat)?;
-        let key =
-            SshPrivateKey { public_key: ssh::encode_strings(&[KEY_TYPE, key_pair.public_key().as_ref()]), key_pair };
-        // If the private half belonged to another key, no control plane would accept its signatures.
-        if key.public_key == public { Ok(key) } else { Err(KeyFileError::UnknownFormat) }
-    }
-
-    /// The public key (SSH wire format).
-    pub fn public_key(&self) -> &[u8] {
-        &self.public_key
-    }
-
-    /// Signs a message. The signature is in SSH wire format.
-    pub fn sign(&self, message: &[u8]) -> Vec<u8> {
-        ssh::encode_strings(&[KEY_TYPE, self.key_pair.sign(message).as_ref()])
+        _ => Err(KeyFileError::UnknownFormat),
     }
 }
 
-/// Returns the bytes between the `BEGIN` and `END` lines.
-fn decode_armor(text: &str) -> Option<Zeroizing<Vec<u8>>> {
-    if text.len() > MAX_FILE_LENGTH {
-        return None;
+fn read_openssh_key(bytes: &[u8], passphrase: Option<&str>) -> Result<SshPrivateKey, KeyFileError> {
+    let file = PrivateKey::from_bytes(bytes).map_err(|_| KeyFileError::UnknownFormat)?;
+    let public_key = file.public_key().to_bytes().map_err(|_| KeyFileError::UnknownFormat)?;
+    if !signing::can_sign_for(&public_key) {
+        return Err(KeyFileError::UnsupportedType(public_key));
     }
-    let body = text.trim().strip_prefix(BEGIN)?.strip_suffix(END)?;
-    let mut encoded = Zeroizing::new(Vec::with_capacity(body.len()));
-    encoded.extend(body.bytes().filter(|byte| !byte.is_ascii_whitespace()));
-    let mut blob = Zeroizing::new(vec![0; body.len()]);
-    let length = STANDARD.decode_slice(&*encoded, &mut blob).ok()?;
-    blob.truncate(length);
-    Some(blob)
+    let key = match (file.is_encrypted(), passphrase) {
+        (false, _) => SshPrivateKey::from_openssh(file.key_data()),
+        (true, None) => return Err(KeyFileError::Encrypted(Some(public_key))),
+        (true, Some(passphrase)) => SshPrivateKey::from_openssh(
+            &decrypt_key_pair(&file, bytes, passphrase).ok_or(KeyFileError::WrongPassphrase)?,
+        ),
+    };
+    // If the private half belonged to another key, no control plane would accept its signatures.
+    key.filter(|key| key.public_key() == public_key).ok_or(KeyFileError::UnknownFormat)
 }
 
-/// Returns the cipher, the public key and the private part of a file with one key.
-fn split_key_file(blob: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let mut fields = SshReader(blob.strip_prefix(MAGIC)?);
-    let cipher = fields.read_string()?;
-    let (_function, _options) = (fields.read_string()?, fields.read_string()?);
-    let (count, rest) = fields.0.split_first_chunk::<4>()?;
-    if u32::from_be_bytes(*count) != 1 {
-        return None;
-    }
-    fields = SshReader(rest);
-    let public = fields.read_string()?;
-    Some((cipher, public, fields.read_last_string()?))
-}
-
-/// Returns the seed from the private part of a key without a passphrase. That part has two equal numbers, the key's
-/// type, its public key, its seed and public key as one string, its comment, and the bytes 1, 2, 3… as padding to
-/// the cipher's block size.
-fn read_seed(private: &[u8], public: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
-    let (numbers, rest) = private.split_first_chunk::<8>()?;
-    if numbers[..4] != numbers[4..] {
-        return None;
-    }
-    let mut fields = SshReader(rest);
-    let (key_type, public_key, seed_and_public_key) =
-        (fields.read_string()?, fields.read_string()?, fields.read_string()?);
-    let _comment = fields.read_string()?;
-    let is_padding = fields.0.len() < 8 && fields.0.iter().zip(1u8..).all(|(actual, expected)| *actual == expected);
-    let (seed, repeated_public_key) = seed_and_public_key.split_first_chunk::<32>()?;
-    let is_consistent = key_type == KEY_TYPE
-        && repeated_public_key == public_key
-        && public == ssh::encode_strings(&[KEY_TYPE, public_key])
-        && is_padding;
-    is_consistent.then(|| Zeroizing::new(*seed))
+/// [`PrivateKey::decrypt`] rejects a whole block of padding, which PuTTYgen writes for one in 16 lengths of a comment.
+fn decrypt_key_pair(file: &PrivateKey, bytes: &[u8], passphrase: &str) -> Option<KeypairData> {
+    let (key, iv) = file.kdf().derive_key_and_iv(file.cipher(), passphrase).ok()?;
+    let tag = bytes.last_chunk::<16>().filter(|_| file.cipher().has_tag()).map(|tag| (*tag).into());
+    let mut plain = Zeroizing::new(file.key_data().encrypted()?.to_vec());
+    file.cipher().decrypt(&key, &iv, &mut plain, tag).ok()?;
+    let (_, fields) = plain.split_first_chunk::<8>().filter(|(check, _)| check[..4] == check[4..])?;
+    KeypairData::decode(&mut Decoder::from_bytes(fields).ok()?).ok()
 }

@@ -14,7 +14,6 @@ use crate::admin::tests::*;
 use crate::enrolment::channel::{Channel, ChannelError};
 use crate::enrolment::tls;
 use crate::server::tests::interception::start_tls_interceptor;
-use crate::server::tests::real::TestProcess;
 
 pub(super) fn connect_channel(address: &SocketAddr) -> Channel {
     Channel::connect(address, tls::build_client_config().unwrap(), ChannelTimeouts::default()).unwrap()
@@ -242,34 +241,6 @@ fn ssh_agent_signs_and_keys_of_non_admins_are_skipped() {
     let without_keys = AdminClient { ssh_keys: SshKeySources::default(), ..with_key_file };
     let error = without_keys.connect().err().unwrap();
     assert!(error.exit == 2 && error.why[0].contains("SSH_AUTH_SOCK is not set"), "{error:?}");
-}
-
-/// `qemu-tests/run` runs this test and installs what it needs.
-#[test]
-#[ignore = "needs OpenSSH's ssh-agent, ssh-add and ssh-keygen"]
-fn real_ssh_agent_signs_with_every_supported_key_type() {
-    use std::process::Command;
-
-    let cluster = TestCluster::new();
-    let (socket, folder) = (cluster.folder.path().join("agent"), cluster.folder.path());
-    let mut agent = Command::new("ssh-agent");
-    let agent = agent.arg("-D").arg("-a").arg(&socket).stdout(std::process::Stdio::null()).spawn().unwrap();
-    let _process = TestProcess(agent);
-    let socket_exists = || socket.exists().then_some(()).ok_or("no socket".to_owned());
-    wait::wait_until("ssh-agent", TEST_TIMEOUT, Duration::from_millis(5), socket_exists).unwrap();
-    for key_type in ["ed25519", "ecdsa -b 256", "ecdsa -b 384", "rsa -b 2048", "rsa -b 4096"] {
-        let file = folder.join(key_type.replace(' ', ""));
-        let run = |command: &mut Command| assert!(command.status().unwrap().success(), "{command:?}");
-        run(Command::new("ssh-keygen").args(["-q", "-N", "", "-t"]).args(key_type.split(' ')).arg("-f").arg(&file));
-        run(Command::new("ssh-add").arg("-q").arg(&file).env("SSH_AUTH_SOCK", &socket));
-        let public = file.with_extension("pub");
-        let key = std::fs::read_to_string(&public).unwrap();
-        let _: Value = cluster.request_json(ADA, &AdminRequest::AdminAdd { key });
-        let ssh_keys =
-            SshKeySources { identity_file: Some(public), agent_socket: Some(socket.clone()), home_directory: None };
-        let connection = AdminClient { ssh_keys, ..cluster.admin_client(ADA) }.connect();
-        assert!(connection.is_ok(), "{key_type}: {:?}", connection.err());
-    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests the real server on loopback with the real client and with attackers. The cluster's objects are in memory.
 
 mod attacks;
+mod key_programs;
 mod machine;
 mod nodes;
 mod real;

@@ -28,11 +28,11 @@ use crate::sys::error::HostError;
 use crate::sys::files;
 
 /// A worker that serves admins, and its cluster.
-struct TestWorker {
-    cluster: TestCluster,
+pub(super) struct TestWorker {
+    pub(super) cluster: TestCluster,
     /// The directory that stands for the worker's `/`.
     root: SystemRoot,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     log_lines: Arc<Mutex<Vec<String>>>,
 }
 
@@ -49,7 +49,7 @@ fn build_server(root: &SystemRoot, cluster: &TestCluster) -> WorkerServer {
 impl TestWorker {
     /// Starts the worker. The settings of the control plane name [`ADA`] as an admin, and the worker has a valid
     /// statement.
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let cluster = TestCluster::new();
         let root = SystemRoot::at(cluster.folder.path().join("worker"));
         std::fs::create_dir_all(root.path(paths::MESH_STATE)).unwrap();
@@ -81,7 +81,7 @@ impl TestWorker {
     }
 
     /// Writes the control plane's records to the directory in which the worker's mesh stores them.
-    fn publish_admins(&self, recorded: &[AdminObject]) {
+    pub(super) fn publish_admins(&self, recorded: &[AdminObject]) {
         let (cluster_id, identity_key) = (self.cluster.identity().id, &self.cluster.control_plane.identity_key);
         let (now, author) = (clock::unix_seconds(), NodeId([5; 16]));
         let record_key = Ed25519Key::load(keys::generate_ed25519_key().unwrap().as_bytes()).unwrap();
@@ -119,7 +119,7 @@ impl TestWorker {
     }
 }
 
-fn make_admin_object(number: u8, listed: bool) -> AdminObject {
+pub(super) fn make_admin_object(number: u8, listed: bool) -> AdminObject {
     let key_line = AdminKeyLine::parse(&public_line(number, "somebody")).unwrap();
     AdminObject { key_line, listed, changed_by: "ada".into(), changed_at: 1, resource_version: None }
 }

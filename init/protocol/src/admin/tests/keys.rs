@@ -28,7 +28,7 @@ fn keys_from_ssh_keygen_are_read_and_sign() {
     let message = b"a message";
     assert_eq!(ssh::verify_signature(key.public_key(), message, &key.sign(&ssh::encode_signed_data(message))), Ok(()));
     match SshPrivateKey::parse(ENCRYPTED_KEY).err().unwrap() {
-        KeyFileError::Encrypted(public) => assert!(ssh::check_key_type(&public).is_ok()),
+        KeyFileError::Encrypted(Some(public)) => assert!(ssh::check_key_type(&public).is_ok()),
         other => panic!("{other:?}"),
     }
 }
