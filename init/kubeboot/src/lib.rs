@@ -12,6 +12,7 @@
 //! servers, on a worker through the [`balancer`]. [`sys`] wraps the operating system for all of them.
 //!
 //! A module imports only those below it in the table of `docs/architecture.md`, which also has the invariants.
+#![cfg_attr(not(target_os = "linux"), allow(unused, reason = "what only `linux_only!` blocks use"))]
 
 pub mod admin;
 pub mod agent;

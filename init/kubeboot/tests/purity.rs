@@ -134,3 +134,50 @@ fn files_are_flushed_only_in_flush_rs() {
     }
     assert!(elsewhere.is_empty(), "flush by init/kubeboot/src/sys/files/flush.rs: {elsewhere:#?}");
 }
+
+/// Beginnings of names that macOS lacks.
+const LINUX_NAMES: &[&str] = &[
+    "nix::mount",
+    "nix::sched",
+    "nix::kmod",
+    "os::linux",
+    "sys::epoll",
+    "sys::inotify",
+    "sys::prctl",
+    "sys::reboot",
+    "sys::signalfd",
+    "openat2(",
+    "pipe2(",
+    "splice(",
+    "syncfs(",
+    "ioctl_getflags(",
+    "MsFlags",
+    "O_DIRECT)",
+    "O_PATH",
+    "O_TMPFILE",
+    "TCP_INFO",
+    "TcpKeepIdle",
+    "TcpUserTimeout",
+    "CLOCK_BOOTTIME",
+];
+
+/// The quick guard of the build for macOS. `qemu-tests/run --long` has the compiler check it.
+#[test]
+fn known_linux_only_calls_are_gated() {
+    let sources = read_rust_files("init/kubeboot/src");
+    let mut ungated = Vec::new();
+    for (name, text) in sources.iter().filter(|(name, _)| !name.contains("test") && !name.contains("real")) {
+        // A gate covers its line, or the one after an attribute, and the lines that are indented below it.
+        let (mut gate_depth, mut follows_attribute) = (None, false);
+        for line in text.lines().filter(|line| !line.is_empty() && !line.trim().starts_with("//")) {
+            let depth = line.len() - line.trim_start().len();
+            let opens_gate = follows_attribute || line.contains("linux_only!(");
+            gate_depth = gate_depth.filter(|gate| depth > *gate).or(opens_gate.then_some(depth));
+            follows_attribute = ["#[cfg(target_os = \"linux\")]", "#[cfg(test)]"].contains(&line.trim());
+            if gate_depth.is_none() && LINUX_NAMES.iter().any(|linux| line.replace(".splice(", "").contains(linux)) {
+                ungated.push(format!("{name}: {}", line.trim()));
+            }
+        }
+    }
+    assert!(ungated.is_empty(), "wrap these in sys::linux_only!: {ungated:#?}");
+}

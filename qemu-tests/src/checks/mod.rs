@@ -16,6 +16,7 @@ use crate::summary::{RunSummary, TestCounts};
 use crate::timeout;
 use crate::transcript::take_last_lines;
 
+mod admin_builds;
 mod dependencies;
 mod disk_formats;
 mod linters;
@@ -155,6 +156,11 @@ pub const CHECKS: &[Check] = &[
         is_long: true,
         needs_release_programs: true,
         ..new_check("", |_| check_reproducible_build())
+    },
+    Check { is_long: true, ..new_check("kubeboot type-checks for macOS", |_| admin_builds::check_macos_build()) },
+    Check {
+        is_long: true,
+        ..new_check("cargo installs kubeboot from a path and from git", |_| admin_builds::check_cargo_install())
     },
     Check { is_long: true, ..new_check("Fuzzing finds no fault in the parsers of untrusted input", |_| run_fuzzers()) },
     Check { is_long: true, ..new_unit_test_check("The mutation tool's own tests pass", |_| test_mutation_tool()) },

@@ -4,8 +4,12 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Mutex, PoisonError};
 
+#[cfg(target_os = "linux")]
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
+#[cfg(target_os = "linux")]
 use nix::unistd::pipe2;
+
+use crate::sys::linux_only;
 
 /// Size of a pipe in bytes, and the most that it takes from a socket at once. Each packet occupies a page of it, so this
 /// is enough for 64 packets.
@@ -22,10 +26,12 @@ pub(super) struct Pipe {
 
 impl Pipe {
     fn new() -> io::Result<Self> {
-        let (reader, writer) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-        // If the user's pipes already use too much memory (pipe(7)), a smaller one works too.
-        let _ = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE as i32));
-        Ok(Pipe { reader, writer })
+        linux_only!({
+            let (reader, writer) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
+            // If the user's pipes already use too much memory (pipe(7)), a smaller one works too.
+            let _ = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE as i32));
+            Ok(Pipe { reader, writer })
+        })
     }
 
     /// Moves received bytes into the empty pipe, and returns their number. Zero means that the sender has closed its
@@ -34,7 +40,7 @@ impl Pipe {
     /// # Errors
     /// The connection broke, or nothing was received (`WouldBlock`).
     pub(super) fn fill_from(&self, socket: impl AsFd) -> io::Result<usize> {
-        Ok(splice(socket, None, &self.writer, None, PIPE_SIZE, SpliceFFlags::SPLICE_F_NONBLOCK)?)
+        linux_only!({ Ok(splice(socket, None, &self.writer, None, PIPE_SIZE, SpliceFFlags::SPLICE_F_NONBLOCK)?) })
     }
 
     /// Sends bytes from the pipe, and returns their number. `count` is what the pipe holds: for more, the kernel would
@@ -43,7 +49,7 @@ impl Pipe {
     /// # Errors
     /// The connection broke, or the receiver accepts nothing at the moment (`WouldBlock`).
     pub(super) fn drain_to(&self, socket: impl AsFd, count: usize) -> io::Result<usize> {
-        Ok(splice(&self.reader, None, socket, None, count, SpliceFFlags::SPLICE_F_NONBLOCK)?)
+        linux_only!({ Ok(splice(&self.reader, None, socket, None, count, SpliceFFlags::SPLICE_F_NONBLOCK)?) })
     }
 }
 

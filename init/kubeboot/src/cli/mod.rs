@@ -173,6 +173,16 @@ fn supports_node_flag(command: &[&str]) -> bool {
     }
 }
 
+/// Returns whether a command needs neither a node nor Linux.
+fn works_on_any_system(command: &[&str]) -> bool {
+    matches!(
+        command,
+        ["check" | "version" | "completion" | "man"]
+            | ["token", "generate" | "inspect"]
+            | ["release", "inspect" | "verify"]
+    )
+}
+
 /// Returns the definition of the command line. `--node` and the flags beside it are hidden where a command rejects
 /// them.
 pub fn build_command() -> clap::Command {
@@ -206,6 +216,7 @@ fn parse_arguments<T: Into<OsString> + Clone>(
     let command = matches.subcommand().map(|(name, matches)| (name, matches.subcommand_name()));
     let path: Vec<&str> =
         command.into_iter().flat_map(|(name, subcommand)| [Some(name), subcommand]).flatten().collect();
+    let is_remote = command_line.target.node().is_some() && supports_node_flag(&path);
     match command_line.target.first_flag() {
         Some(flag) if !supports_node_flag(&path) => {
             let text =
@@ -228,6 +239,10 @@ fn parse_arguments<T: Into<OsString> + Clone>(
         }
         Some(flag) if command_line.target.node().is_none() => {
             Err(definition.error(ErrorKind::MissingRequiredArgument, format!("{flag} needs a node: --node ADDR")))
+        }
+        None if !cfg!(target_os = "linux") && !is_remote && !works_on_any_system(&path) => {
+            let text = format!("{} acts on a node, and only Linux can be one. Name a node with --node", path.join(" "));
+            Err(definition.error(ErrorKind::MissingRequiredArgument, text))
         }
         _ => Ok(command_line),
     }

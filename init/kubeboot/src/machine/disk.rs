@@ -11,7 +11,7 @@ use model::disk::gpt::{self, GptPartition};
 use model::disk::{Disk, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
 use model::paths;
 use model::upgrade::surroundings::DiskSpace;
-use nix::sys::stat::{major, minor};
+use rustix::fs::{major, minor};
 
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -38,7 +38,8 @@ const REPART_TIMEOUT: Duration = Duration::from_secs(30);
 /// message.
 pub fn find_disks_of_mount(system: &SystemRoot, mounted: &Path) -> Result<Vec<Disk>, HostError> {
     let metadata = std::fs::metadata(mounted).context(format!("can't read the device of {}", mounted.display()))?;
-    find_disks_below(system, &format!("{}:{}", major(metadata.dev()), minor(metadata.dev())))
+    let device = metadata.dev() as rustix::fs::Dev;
+    find_disks_below(system, &format!("{}:{}", major(device), minor(device)))
 }
 
 /// Returns the disks below a block device, which is given as `MAJOR:MINOR`.
@@ -195,12 +196,8 @@ pub fn run_repart_dry_run() -> String {
 }
 
 pub fn measure_disk_space(root: &SystemRoot) -> Result<DiskSpace, HostError> {
-    let disk =
-        nix::sys::statvfs::statvfs(&root.path(paths::STATE)).map_err(std::io::Error::from).context(paths::STATE)?;
-    Ok(DiskSpace {
-        available: disk.blocks_available() * disk.fragment_size(),
-        total: disk.blocks() * disk.fragment_size(),
-    })
+    let disk = rustix::fs::statvfs(root.path(paths::STATE)).map_err(std::io::Error::from).context(paths::STATE)?;
+    Ok(DiskSpace { available: disk.f_bavail * disk.f_frsize, total: disk.f_blocks * disk.f_frsize })
 }
 
 #[cfg(test)]

@@ -161,11 +161,10 @@ struct DeviceReadError {
 /// Reads a whole block device. `O_DIRECT` bypasses the device's own page cache, which erofs would not use. The pages
 /// of the release file, below the loop device, stay in memory, and programs of the release are read from them next.
 fn read_device(device: &Path, length: u64) -> Result<(), DeviceReadError> {
-    let mut device = OpenOptions::new()
-        .read(true)
-        .custom_flags(libc::O_DIRECT)
-        .open(device)
-        .map_err(|error| DeviceReadError { offset: 0, error })?;
+    let mut options = OpenOptions::new();
+    #[cfg(target_os = "linux")]
+    options.custom_flags(libc::O_DIRECT);
+    let mut device = options.read(true).open(device).map_err(|error| DeviceReadError { offset: 0, error })?;
     read_fully(&mut device, length)
 }
 

@@ -72,7 +72,8 @@ fn add_image(sources: &mut SourceFiles, name: &str, format: ImageFormat, label: 
         return Err(HostError::unexpected(format!("it is larger than {} MiB", MAX_IMAGE_BYTES >> 20)));
     }
     // The files may hold a token, so they stay in memory. The outer folder stays private, whatever modes the image has.
-    let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in("/dev/shm")?;
+    let memory = if cfg!(target_os = "linux") { "/dev/shm".into() } else { std::env::temp_dir() };
+    let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in(memory)?;
     let folder = private.path().join("volume");
     std::fs::create_dir(&folder)?;
     let (image, target) = (image.to_string_lossy(), folder.to_string_lossy());

@@ -15,7 +15,8 @@ use crate::sys::files;
 use crate::sys::root::SystemRoot;
 
 /// The certificate authorities of the operating system.
-const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+const SYSTEM_AUTHORITIES: &str =
+    if cfg!(target_os = "macos") { "/etc/ssl/cert.pem" } else { "/etc/ssl/certs/ca-certificates.crt" };
 
 /// Returns the certificate authorities of the operating system, and those in `extra_pem`.
 pub fn load_authorities(root: &SystemRoot, extra_pem: &[u8]) -> Result<RootCertStore, HostError> {

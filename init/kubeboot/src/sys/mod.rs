@@ -22,3 +22,16 @@ pub mod systemd;
 pub(crate) mod tcp;
 pub mod terminals;
 pub mod wait;
+
+/// Wraps a block that needs Linux and gives an `io::Result`. Only nodes run such code. A build for another system has
+/// just the admin's commands, and the block is an error there.
+macro_rules! linux_only {
+    ($block:block) => {{
+        #[cfg(target_os = "linux")]
+        let result: std::io::Result<_> = $block;
+        #[cfg(not(target_os = "linux"))]
+        let result = Err(std::io::Error::new(std::io::ErrorKind::Unsupported, "this needs Linux"));
+        result
+    }};
+}
+pub(crate) use linux_only;

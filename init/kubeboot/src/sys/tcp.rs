@@ -9,6 +9,8 @@ use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use nix::{getsockopt_impl, libc, sockopt_impl};
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::sys::linux_only;
+
 /// Time limit of [`check_port`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -35,6 +37,7 @@ pub(crate) const CLIENT_KEEPALIVE: Keepalive = Keepalive { interval_seconds: 15,
 
 // The beginning of `struct tcp_info` (linux/tcp.h): eight bytes, then 32-bit words. The kernel writes only as much as
 // fits.
+#[cfg(target_os = "linux")]
 sockopt_impl!(
     /// The kernel's statistics of a TCP connection.
     TcpInfo,
@@ -51,8 +54,9 @@ const LAST_ACK_FIELD: usize = 14;
 /// Returns the time since the last packet from the other side. It counts data as well as acknowledgements, like the
 /// kernel's keepalive, because data need not acknowledge anything. Returns zero if the kernel does not know.
 pub(crate) fn measure_silence(socket: &impl AsFd) -> Duration {
-    getsockopt(socket, TcpInfo)
-        .map_or(Duration::ZERO, |info| Duration::from_millis(info[LAST_DATA_FIELD].min(info[LAST_ACK_FIELD]).into()))
+    linux_only!({ getsockopt(socket, TcpInfo).map_err(io::Error::from) }).map_or(Duration::ZERO, |info: [u32; 15]| {
+        Duration::from_millis(info[LAST_DATA_FIELD].min(info[LAST_ACK_FIELD]).into())
+    })
 }
 
 /// Connects to a server. `source` is the address of this machine to connect from; by default the kernel chooses it.
@@ -67,8 +71,10 @@ pub(crate) async fn open_connection(
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_nodelay(true)?;
     socket.set_keepalive(true)?;
+    #[cfg(target_os = "linux")]
     setsockopt(&socket, sockopt::TcpKeepIdle, &keepalive.interval_seconds)?;
     setsockopt(&socket, sockopt::TcpKeepInterval, &keepalive.interval_seconds)?;
+    #[cfg(target_os = "linux")]
     setsockopt(&socket, sockopt::TcpUserTimeout, &keepalive.timeout_milliseconds)?;
     if let Some(source) = source {
         socket.bind(SocketAddr::new(source, 0))?;

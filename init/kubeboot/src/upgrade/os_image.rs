@@ -14,7 +14,6 @@ use crate::sys::{files, process};
 use model::paths;
 use model::release::TargetVersion;
 use model::upgrade::os_image::{BOOT_TRIES, BootEntry};
-use nix::mount::{MsFlags, mount};
 use tracing::info;
 
 /// The two paths that `units/sysupdate.d` names.
@@ -41,9 +40,7 @@ impl Esp {
         if !mounts::is_mount_point(&mount_point) {
             // The check repairs what a power cut has left. If it can't, the mount says so.
             process::capture_output("fsck.vfat", &["-a", device], TOOL_TIMEOUT)?;
-            let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::MS_NOATIME;
-            mount(Some(device.as_str()), &mount_point, Some("vfat"), flags, Some("umask=0077"))
-                .context(format!("can't mount {device}"))?;
+            mounts::mount_esp(Path::new(device), &mount_point).context(format!("can't mount {device}"))?;
         }
         Ok(Esp { mount_point })
     }

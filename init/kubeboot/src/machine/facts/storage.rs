@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use model::facts::{Fact, FileSystem, WriteLatency, procfs};
 use nix::libc;
-use nix::sys::statvfs::statvfs;
+use rustix::fs::statvfs;
 use tracing::warn;
 
 use crate::machine::facts::SystemRoot;
@@ -33,18 +33,17 @@ pub(super) fn inspect_var(root: &SystemRoot, mounts: &Result<String, String>) ->
     let inspect = || {
         let mounts = mounts.as_ref().map_err(Clone::clone)?;
         let mount = procfs::find_mount(mounts, "/var").ok_or("found no mount for /var in /proc/self/mountinfo")?;
-        let usage =
-            statvfs(&root.path("/var")).map_err(|error| format!("can't get the free space of /var: {error}"))?;
-        let block_size = usage.fragment_size();
+        let usage = statvfs(root.path("/var")).map_err(|error| format!("can't get the free space of /var: {error}"))?;
+        let block_size = usage.f_frsize;
         Ok(FileSystem {
             mount_point: mount.mount_point,
             fs_type: mount.fs_type,
             source: mount.source,
             read_only: mount.read_only,
-            total: block_size.saturating_mul(usage.blocks()),
-            available: block_size.saturating_mul(usage.blocks_available()),
-            inodes: usage.files(),
-            inodes_free: usage.files_available(),
+            total: block_size.saturating_mul(usage.f_blocks),
+            available: block_size.saturating_mul(usage.f_bavail),
+            inodes: usage.f_files,
+            inodes_free: usage.f_favail,
         })
     };
     inspect().into()
@@ -82,6 +81,7 @@ impl ProbeFile {
     fn create(folder: &Path) -> std::io::Result<Self> {
         let mut options = OpenOptions::new();
         options.write(true).mode(0o600);
+        #[cfg(target_os = "linux")]
         if let Ok(file) = options.clone().custom_flags(libc::O_TMPFILE | libc::O_CLOEXEC).open(folder) {
             return Ok(ProbeFile { file, path: None });
         }

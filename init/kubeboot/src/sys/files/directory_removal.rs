@@ -16,10 +16,13 @@ use std::path::Path;
 use nix::NixPath;
 use nix::dir::{Dir, Type};
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, renameat};
+use nix::fcntl::renameat;
+#[cfg(target_os = "linux")]
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::sys::files::flush::flush_file;
+use crate::sys::linux_only;
 
 /// Name prefix of a directory that was moved up. Its inode number follows, which makes the name unique.
 const MOVED_PREFIX: &str = ".kubeboot-removed-";
@@ -138,13 +141,15 @@ fn remove_leaf<P: NixPath + ?Sized>(directory: &impl AsFd, name: &P, kind: Optio
 
 /// Opens a directory. Follows no symbolic link and enters no file system that is mounted on it.
 fn open_directory<P: NixPath + ?Sized>(directory: &impl AsFd, name: &P) -> io::Result<OwnedFd> {
-    let how = OpenHow::new()
-        .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
-        .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_NO_XDEV);
-    match openat2(directory, name, how) {
-        Err(Errno::EXDEV) => Err(build_mount_point_error()),
-        result => Ok(result?),
-    }
+    linux_only!({
+        let how = OpenHow::new()
+            .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
+            .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_NO_XDEV);
+        match openat2(directory, name, how) {
+            Err(Errno::EXDEV) => Err(build_mount_point_error()),
+            result => Ok(result?),
+        }
+    })
 }
 
 fn build_mount_point_error() -> io::Error {

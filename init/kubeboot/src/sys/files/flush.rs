@@ -4,6 +4,8 @@
 use std::fs::File;
 use std::io;
 
+use crate::sys::linux_only;
+
 /// Waits until the contents of a file, or the entries of a directory, are on the disk: fsync(2).
 ///
 /// # Errors
@@ -21,7 +23,7 @@ pub fn flush_file(file: &File) -> io::Result<()> {
 pub fn flush_file_system(file: &File) -> io::Result<()> {
     #[cfg(test)]
     crate::sys::files::power_cut::record_sync();
-    Ok(nix::unistd::syncfs(file)?)
+    linux_only!({ Ok(nix::unistd::syncfs(file)?) })
 }
 
 #[cfg(test)]

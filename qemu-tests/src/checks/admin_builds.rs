@@ -1,0 +1,55 @@
+//! The ways in which admins get kubeboot for their own computers.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use image_builder::cache::{Cache, remove_directory};
+use image_builder::command::{capture_output, run_command};
+use image_builder::find_repository_root;
+
+use super::{ONE_PASSED, SkippedCheckError, cargo_command};
+use crate::summary::TestCounts;
+
+const MACOS_TARGET: &str = "aarch64-apple-darwin";
+/// A version of which conda-forge has the compiler and both standard libraries.
+const RUST_VERSION: &str = "1.96.0";
+
+/// Type-checks kubeboot and its libraries for macOS. Compiling aws-lc's C and linking would need Apple's SDK.
+pub(super) fn check_macos_build() -> Result<TestCounts> {
+    let root = Cache::open()?.root().join(format!("rust-{RUST_VERSION}"));
+    if !root.join("lib/rustlib").join(MACOS_TARGET).exists() {
+        remove_directory(&root)?;
+        let mut download = Command::new("micromamba");
+        download.args(["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel", "conda-forge"]);
+        let packages = ["rust", "rust-std-x86_64-unknown-linux-gnu", &format!("rust-std-{MACOS_TARGET}")];
+        download.arg("--prefix").arg(&root).args(packages.map(|name| format!("{name}=={RUST_VERSION}")));
+        if run_command(&mut download, "download Rust for macOS").is_err() {
+            return Err(SkippedCheckError("micromamba is missing or can't get Rust's library for macOS").into());
+        }
+    }
+    let mut cargo = cargo_command(&["check", "--quiet", "--locked", "--package", "kubeboot", "--target", MACOS_TARGET]);
+    cargo.env("RUSTC", root.join("bin/rustc")).arg("--target-dir").arg(root.join("target"));
+    // These values replace the build script of aws-lc-sys, whose library is named after its version.
+    let package = capture_output(&mut cargo_command(&["pkgid", "aws-lc-sys"]), "read the version of aws-lc-sys")?;
+    let version = package.trim().rsplit('@').next().unwrap_or_default().replace('.', "_");
+    for value in ["rustc-cfg=['universal']", "include=''"] {
+        cargo.arg("--config").arg(format!("target.{MACOS_TARGET}.aws_lc_{version}.{value}"));
+    }
+    run_command(&mut cargo, "check kubeboot for macOS").map(|()| ONE_PASSED)
+}
+
+/// Installs from this folder, and from its last commit.
+pub(super) fn check_cargo_install() -> Result<TestCounts> {
+    let (repository, folder) = (find_repository_root(), tempfile::tempdir()?);
+    if !repository.join(".git").exists() {
+        return Err(SkippedCheckError("this copy is no git repository").into());
+    }
+    let url = format!("file://{}", repository.display());
+    for source in [&["--path", "init/kubeboot"][..], &["--git", &url, "kubeboot"]] {
+        let mut cargo = cargo_command(&["install", "--quiet", "--locked", "--force", "--profile", "tools"]);
+        run_command(cargo.args(source).arg("--root").arg(folder.path()), "install kubeboot")?;
+        let version = capture_output(Command::new(folder.path().join("bin/kubeboot")).arg("version"), "run kubeboot")?;
+        ensure!(version.contains(env!("CARGO_PKG_VERSION")), "the installed kubeboot says: {version}");
+    }
+    Ok(ONE_PASSED)
+}
