@@ -14,8 +14,8 @@ use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
 use crate::sys::terminals::open_consoles;
 
-/// Limits an input line, in bytes. The rest of a longer line is dropped.
-const MAX_LINE_LENGTH: usize = 512;
+/// Limits an input line, in bytes, with room for an RSA key. The rest of a longer line is dropped.
+const MAX_LINE_LENGTH: usize = 2048;
 
 /// Prints text and reads answers. A service prints to standard output, which is the journal, and to every console. A
 /// command that a person runs in a terminal prints only to that terminal.
