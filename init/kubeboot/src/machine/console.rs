@@ -120,7 +120,7 @@ impl Console {
     }
 
     fn write_to_device(&mut self, text: &str) {
-        self.devices.retain_mut(|device| write_with_timeout(device, text.as_bytes()).is_ok());
+        self.devices.retain_mut(|device| write_text(device, text).is_ok());
     }
 
     /// Asks for one line. Returns `None` at the end of the input, or without a console.
@@ -157,7 +157,7 @@ impl Console {
         let Some(device) = self.devices.first_mut() else { return Ok(None) };
         let terminal = device.try_clone()?;
         let _guard = disable_echo(terminal.as_fd());
-        write_with_timeout(device, question.as_bytes())?;
+        write_text(device, question)?;
         // The read has to wait for the answer. Later output must not wait for a stuck serial line.
         fcntl(&*device, FcntlArg::F_SETFL(OFlag::empty()))?;
         let answer = read_line(device);
@@ -190,6 +190,12 @@ impl Drop for EchoGuard<'_> {
         // An error means that the terminal is gone.
         let _ = tcsetattr(self.terminal, SetArg::TCSANOW, &self.previous);
     }
+}
+
+/// Linux's font has no ellipsis. The text may be a secret, so it is not copied.
+fn write_text(device: &mut File, text: &str) -> io::Result<()> {
+    let mut parts = text.split('…').flat_map(|part| ["...", part]).skip(1);
+    parts.try_for_each(|part| write_with_timeout(device, part.as_bytes()))
 }
 
 fn choose_color_mode(is_terminal: bool) -> ColorMode {

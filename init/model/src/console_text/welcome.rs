@@ -198,7 +198,7 @@ pub fn render_no_role(has_shell: bool, colors: ColorMode) -> String {
 /// Lists the commands of the console's prompt, or the corresponding commands of the shell.
 pub fn render_prompt_help(has_shell: bool, colors: ColorMode) -> String {
     let (init, init_with_token, join) = match has_shell {
-        false => ("init", "init kb1s-…", "join kb1w-…"),
+        false => ("init", "init kb1s-...", "join kb1w-..."),
         true => ("kubeboot init", "kubeboot init --token-file FILE", "kubeboot join --token-file FILE"),
     };
     let generate = "token generate";
