@@ -10,6 +10,7 @@ use std::{fs, io};
 use model::settings::{Origin, SettingError, Source};
 use zeroize::Zeroizing;
 
+use crate::machine::mounts;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process};
 
@@ -28,7 +29,12 @@ const MIN_ENCRYPTED_LENGTH: usize = 96;
 /// # Errors
 /// `/run` can't be read or written.
 pub fn import_credentials(root: &SystemRoot) -> io::Result<()> {
-    for name in list_names(&root.path(ENCRYPTED_DIR)) {
+    let names = list_names(&root.path(ENCRYPTED_DIR));
+    if !names.is_empty() {
+        // systemd has bound the directory to itself, read-only. If that mount stays, the removal below fails.
+        let _ = mounts::unmount(&root.path(ENCRYPTED_DIR), true);
+    }
+    for name in names {
         let path = root.path(ENCRYPTED_DIR).join(&name);
         let contents = Zeroizing::new(fs::read(&path)?);
         let plain = if is_encrypted(&contents) { decrypt(&path) } else { Some(contents) };

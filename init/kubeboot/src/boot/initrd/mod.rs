@@ -73,7 +73,7 @@ fn report_error(initrd: &SystemRoot, report: &ErrorReport) {
 
 fn prepare_root(initrd: &SystemRoot, real: &SystemRoot, console: &mut Console) -> Result<(), ErrorReport> {
     if let Err(error) = crate::sources::esp_credentials::import_credentials(initrd) {
-        warn!("the credentials of the ESP can't be imported: {error}. Fix: give the machine more memory");
+        warn!("the credentials of the ESP can't be imported: {error}. Fix: replace them by user-data");
     }
     var::mount_var(initrd, real, |note| console.print(|colors| console_text::format_note(note, colors)))
         .map_err(|error| error.to_report())?;
