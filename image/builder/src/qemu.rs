@@ -24,8 +24,9 @@ const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The last message of a kernel without a root file system.
 const MISSING_ROOT_MESSAGE: &str = "Unable to mount root fs";
 /// Go's runtime sleeps for 20 µs at a time, and each switch between processes empties the emulator's caches. With
-/// this parameter, sleepers wake together at the next tick.
-const EMULATION_KERNEL_PARAMETER: &str = "highres=off";
+/// the first parameter, sleepers wake together at the next tick. The second skips a test of the timer that a busy host
+/// makes fail.
+const EMULATION_KERNEL_PARAMETER: &str = "highres=off no_timer_check";
 
 /// What runs the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
