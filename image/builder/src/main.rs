@@ -326,8 +326,9 @@ fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Resu
     let inputs = args.release.clone().into();
     announce_work("building what the cache lacks", || {
         build_programs(cache, &inputs, true)?;
+        progress.finish_step("programs");
         let tools = ToolsTree::ensure(cache)?;
-        progress.finish_step("programs and tools tree");
+        progress.finish_step("tools tree");
         let image = image::build_image_with_release(cache, &tools, &inputs, &args.to_options(), progress)?;
         Ok((tools, image))
     })
