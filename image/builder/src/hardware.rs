@@ -102,7 +102,8 @@ impl DiskBus {
             Self::Nvme => vec![format!("nvme,serial=disk{index},{properties}")],
             Self::Ide => vec![format!("ide-{kind},bus=ide.{index},{properties}")],
             Self::Sata => behind("ahci", &format!("ide-{kind}")),
-            Self::Scsi(controller) => behind(controller, &format!("scsi-{kind}")),
+            // Linux ignores a SAS device without an address.
+            Self::Scsi(controller) => behind(controller, &format!("scsi-{kind},wwn=0x500000000000000{index}")),
             Self::Usb => behind("qemu-xhci", "usb-storage"),
         }
     }
