@@ -20,6 +20,8 @@ pub const MODULES_LOAD_SERVICE: &str = "systemd-modules-load.service";
 pub const SYSCTL_SERVICE: &str = "systemd-sysctl.service";
 /// Directory for network configuration (systemd.network(5)).
 const NETWORKD_CONFIG_DIR: &str = "/run/systemd/network";
+/// The paths that this boot has written, in JSON. A new machine may get other settings before it pins them.
+const WRITTEN_FILES: &str = "/run/kubeboot/os-files.json";
 
 /// Maximum number of kernel settings per file that are compared with the kernel's values.
 const MAX_CHECKED_SYSCTLS: usize = 1000;
@@ -37,8 +39,36 @@ pub struct OsChanges {
     pub units_to_restart: Vec<&'static str>,
 }
 
-/// Writes the files, time servers and networks that the settings name.
+/// Writes the files, time servers and networks that the settings name, in place of those of an earlier call.
 pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
+    let record = std::fs::read(root.path(WRITTEN_FILES)).unwrap_or_default();
+    let earlier: Vec<String> = serde_json::from_slice(&record).unwrap_or_default();
+    let (removed, kept): (Vec<_>, Vec<_>) = earlier
+        .into_iter()
+        .partition(|path| !is_wanted(root, os, path) && std::fs::remove_file(root.path(path)).is_ok());
+    let mut changes = write_os_files(root, os);
+    if removed.iter().any(|path| path.starts_with(NETWORKD_CONFIG_DIR))
+        && !changes.units_to_restart.contains(&NETWORKD_SERVICE)
+    {
+        changes.units_to_restart.push(NETWORKD_SERVICE);
+    }
+    let paths: std::collections::BTreeSet<_> = kept.iter().chain(&changes.written).collect();
+    let saved = create_parent_directories(root, Path::new(WRITTEN_FILES))
+        .and_then(|()| files::write_volatile(&root.path(WRITTEN_FILES), &serde_json::to_vec(&paths)?, 0o600));
+    changes.errors.extend(saved.err().map(|error| format!("{WRITTEN_FILES}: {error}")));
+    changes
+}
+
+/// Whether the settings still ask for a file that was written earlier. Files of `write_files` are never replaced, so
+/// one with other contents has to go.
+fn is_wanted(root: &SystemRoot, os: &OsSettings, path: &str) -> bool {
+    let is_current = |file: &EtcFile| std::fs::read(root.path(path)).is_ok_and(|bytes| bytes == file.contents);
+    path == TIMESYNCD_CONFIG && !os.ntp_servers.is_empty()
+        || os.network.iter().any(|file| path == format!("{NETWORKD_CONFIG_DIR}/{}", file.name))
+        || os.write_files.iter().any(|file| file.path == path && is_current(file))
+}
+
+fn write_os_files(root: &SystemRoot, os: &OsSettings) -> OsChanges {
     let mut changes = OsChanges::default();
     for file in &os.write_files {
         match add_etc_file(root, file) {
@@ -250,6 +280,21 @@ mod tests {
             (changes.errors.len(), changes.written.as_slice()),
             (3, &[format!("{NETWORKD_CONFIG_DIR}/10-a.network")][..])
         );
+    }
+
+    #[test]
+    fn corrected_settings_replace_the_files_of_the_earlier_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = SystemRoot::at(folder.path());
+        std::fs::create_dir_all(root.path("/etc")).unwrap();
+        let apply = |text: &str, network: Vec<NetworkdFile>| {
+            let write_files = vec![make_etc_file("/etc/motd", text)];
+            apply_os_settings(&root, &OsSettings { write_files, network, ..OsSettings::default() })
+        };
+        apply("wrong", vec![NetworkdFile { name: "10-a.network".into(), text: String::new() }]);
+        assert_eq!(apply("right", Vec::new()).units_to_restart, [NETWORKD_SERVICE]);
+        assert_eq!(std::fs::read_to_string(root.path("/etc/motd")).unwrap(), "right");
+        assert!(!root.path(NETWORKD_CONFIG_DIR).join("10-a.network").exists());
     }
 
     #[test]
