@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use image_builder::hardware::{DiskBus, Hardware};
+use model::token::{NodeRole, Seed};
 
 use super::hypervisors::{EMULATED, FOUNDER_USER_DATA, PROXMOX, build_hardware_spec, check_pinned_node};
 use crate::machine::{MachineSpec, Volume};
-use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, Requirements, Scenario, Schedule, TestEnvironment};
+use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, READY_TIMEOUT, Requirements, Scenario, Schedule, TestEnvironment};
 use crate::volumes::{VolumeFormat, create_user_data_volume};
 
 /// The scenarios of this file.
@@ -18,6 +19,12 @@ pub const SCENARIOS: &[Scenario] = &[
         requirements: Requirements { machine_count: 5, ..ONE_MACHINE },
         schedule: Schedule::Extra(12),
         run: check_many_delays,
+    },
+    Scenario {
+        name: "A worker that waits for its cluster reads a late seed",
+        requirements: ONE_MACHINE,
+        schedule: Schedule::Extra(1),
+        run: check_waiting_worker,
     },
     Scenario {
         name: "A founder pins no address before its late CD or its USB stick",
@@ -69,6 +76,19 @@ fn check_many_delays(env: &mut TestEnvironment) -> Result<()> {
         }
         boots.into_iter().try_for_each(|boot| boot.join().map_err(|_| anyhow!("a thread of the test panicked"))?)
     })
+}
+
+fn check_waiting_worker(env: &mut TestEnvironment) -> Result<()> {
+    let mut spec = env.build_spec(&env.create_disk()?);
+    spec.hardware = env.backend.has_firmware().then_some(Hardware { has_serial_console: true, ..PROXMOX });
+    spec.kernel_parameters.push("kubeboot.role=worker".into());
+    let token = Seed::new([7; 16]).join_token(NodeRole::Worker).to_text();
+    spec.credentials.push(("kubeboot.token".into(), token.as_bytes().to_vec()));
+    let files = [("user-data", "#cloud-config\nkubeboot:\n  join: 10.77.0.1:7999\n")];
+    let mut machine = env.start_machine(spec)?;
+    machine.report().wait_for_text("ask a control plane", READY_TIMEOUT)?;
+    machine.attach_volume(&create_user_data_volume(&env.folder, VolumeFormat::Iso9660, "cidata", &files)?)?;
+    machine.report().wait_for_text("10.77.0.1:7999", OUTPUT_TIMEOUT)
 }
 
 fn check_slow_devices(env: &mut TestEnvironment) -> Result<()> {

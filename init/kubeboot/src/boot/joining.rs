@@ -88,8 +88,9 @@ fn request_admission(
     systemd::notify_status(&format!("asking to be a node of the cluster {search_scope}"));
     let client = build_enrolment_client(root, member, credential, servers).map_err(build_setup_error)?;
     let rejected = |report: ErrorReport| CommandError { exit: Exit::Rejected, report };
+    let is_outdated = || member.join_token.is_some() && crate::sources::late_volumes::has_unread_volume(root);
     client
-        .enrol(|report| {
+        .enrol(is_outdated, |report| {
             systemd::notify_status(&report.to_line());
             // This is news, whatever error the previous attempt ended with.
             reporter.release_held();

@@ -93,9 +93,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     let is_outdated = || !config.is_node && late_volumes::has_unread_volume(root);
     let context = (!is_outdated()).then(|| BootContext::gather(root, reporter, &config, role, AddressWait::Boot));
     let Some(mut context) = context.filter(|_| !is_outdated()).transpose()? else {
-        reporter.note(late_volumes::NEW_VOLUME_NOTE);
-        // This happens once for each volume.
-        return set_up_node(root, reporter);
+        return read_new_volume(root, reporter);
     };
     // Preflight found no error, so the boot may write to /var from here on.
     mount_kubernetes_directories(root)?;
@@ -111,7 +109,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     if let Err(error) = os::set_host_name(name) {
         reporter.note(&format!("can't set the host name {name}: {error}"));
     }
-    let _lock = node_files::lock_node_files(root).map_err(build_setup_error)?;
+    let lock = node_files::lock_node_files(root).map_err(build_setup_error)?;
     if context.knows_cluster_settings() {
         // containerd and the local image need no certificate, so they start while certificates are created.
         let render_context = context.render_context(root, "").map_err(build_setup_error)?;
@@ -119,7 +117,10 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
             .map_err(build_setup_error)?;
         start_unit(reporter, "kubeboot-images.service");
     }
-    execute_plan(root, reporter, &mut context)?;
+    if let Err(error) = execute_plan(root, reporter, &mut context) {
+        drop(lock);
+        return if is_outdated() { read_new_volume(root, reporter) } else { Err(error) };
+    }
     if let Err(error) = etcd::make_renames_durable(root) {
         let folder = paths::ETCD_DATA;
         reporter.note(&format!("can't set the attribute D of {folder}: {error}. A power cut may damage etcd's data"));
@@ -141,6 +142,12 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     }
     systemd::notify_status("configured; the node's services are starting");
     Ok(Exit::Success)
+}
+
+/// Starts the boot over. This happens once for each volume.
+fn read_new_volume(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, CommandError> {
+    reporter.note(late_volumes::NEW_VOLUME_NOTE);
+    set_up_node(root, reporter)
 }
 
 fn report_configuration(root: &SystemRoot, reporter: &mut BootReporter, goal: &BootGoal) {

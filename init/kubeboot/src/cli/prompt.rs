@@ -74,9 +74,6 @@ pub fn run(_: &Args) -> Exit {
     while !is_node() {
         wait::sleep(VOLUME_POLL_INTERVAL);
         let mut state = lock_state(&shared);
-        if state.is_finished {
-            break;
-        }
         // A boot that runs, or that systemd is about to repeat, finds the volume itself.
         if late_volumes::has_unread_volume(&root) && !systemd::is_unit_starting(BOOT_UNIT) {
             let note = |colors| format!("\n{}", console_text::format_note(late_volumes::NEW_VOLUME_NOTE, colors));

@@ -125,7 +125,12 @@ impl EnrolmentClient {
     ///
     /// # Errors
     /// A control plane rejected the machine permanently. Contains the report for people.
-    pub fn enrol(self, mut on_wait: impl FnMut(&ErrorReport)) -> Result<EnrolmentResult, ErrorReport> {
+    /// Once `is_outdated` returns true, there is no further attempt, and the error is that of the last one.
+    pub fn enrol(
+        self,
+        is_outdated: impl Fn() -> bool,
+        mut on_wait: impl FnMut(&ErrorReport),
+    ) -> Result<EnrolmentResult, ErrorReport> {
         let mut backoff = wait::Backoff::new(self.retry_pauses.0, self.retry_pauses.1);
         let mut reported: Vec<String> = Vec::new();
         loop {
@@ -144,6 +149,9 @@ impl EnrolmentClient {
                 on_wait(&report);
             }
             backoff.pause();
+            if is_outdated() {
+                return Err(report);
+            }
         }
     }
 
