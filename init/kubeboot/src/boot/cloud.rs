@@ -59,6 +59,8 @@ pub fn fetch_user_data(
             Some(cloud) => ask_metadata_service(root, reporter, cloud, timeouts)?,
             None => ask_vmware(root, reporter, timeouts)?,
         }
+    } else if sources.volumes.iter().all(|volume| volume.user_data.is_none()) {
+        reporter.note("this machine's volume has no user-data, and takes the place of the platform's");
     }
     // Azure's deadline may end before a joining machine has found its cluster, so the report does not wait for that.
     if cloud == Some(Cloud::Azure) {
