@@ -268,7 +268,10 @@ fn power_off(mut machines: Vec<Machine>, timeout: Duration) -> Result<()> {
 
 /// Returns different ports of 127.0.0.1 on which nothing listens at the moment.
 fn find_free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0))).collect();
+    let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
+    // The first one is for the API server. `kubeboot kubeconfig` assumes its usual port, unless it gets `--server`.
+    let first = bind(6443).or_else(|_| bind(0));
+    let listeners: Vec<_> = [first].into_iter().chain((1..count).map(|_| bind(0))).collect();
     listeners.into_iter().map(|listener| Ok(listener?.local_addr()?.port())).collect()
 }
 
