@@ -94,9 +94,14 @@ pub(super) fn check_worker_join(
     // Without an address, the worker has to find its cluster on the network.
     spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.join="));
     let mut worker = env.start_machine(spec.clone())?;
-    let ready = await_node_ready(kubectl, WORKER, &*worker);
-    let result = ready.and_then(|()| {
-        let (founder_seconds, worker_seconds) = (founder_duration.as_secs_f64(), start.elapsed().as_secs_f64());
+    // Like the founder, the worker is timed by its own report. To poll with kubectl would slow it down, and would notice
+    // its node up to a whole interval late.
+    let ready = report_channel::wait_for_event(worker.report(), "the worker to be Ready", READY_TIMEOUT, |event| {
+        matches!(event, EventKind::Phase { name } if name == "node-ready").then(|| start.elapsed())
+    });
+    let result = ready.with_context(|| take_last_lines(&worker.console().text(), 30)).and_then(|worker_duration| {
+        await_node_ready(kubectl, WORKER, &*worker)?;
+        let (founder_seconds, worker_seconds) = (founder_duration.as_secs_f64(), worker_duration.as_secs_f64());
         let ratio = worker_seconds / founder_seconds;
         println!(
             "       founder Ready after {founder_seconds:.0} s, worker {worker_seconds:.0} s later: ratio {ratio:.2}"
