@@ -151,7 +151,7 @@ fn answer_request(request: &Request, instance: &Instance, state: &mut MockState)
         (Cloud::Azure, "GET /metadata/instance?api-version=2021-08-01") => json!({"compute": {
             "name": "scale-set_1",
             "osProfile": {"computerName": HOST_NAME},
-            "publicKeys": [{"keyData": format!("{ssh_key}\r\n"), "path": "/home/a/.ssh/authorized_keys"}],
+            "publicKeys": [{"keyData": format!("{}\r\n{}\r\n", &ssh_key[..64], &ssh_key[64..]), "path": "/home/a/.ssh/authorized_keys"}],
             "userData": encoded.unwrap_or_default(),
         }})
         .to_string(),
@@ -166,7 +166,7 @@ fn answer_request(request: &Request, instance: &Instance, state: &mut MockState)
         (Cloud::Hetzner, "GET /hetzner/v1/metadata") => format!(
             "hostname: {HOST_NAME}\ninstance-id: 42\npublic-keys:\n- {ssh_key}\nnetwork-config:\n  version: 1\n  config:\n  \
              - type: physical\n    name: eth0\n    mac_address: {mac}\n    subnets:\n    - {{type: dhcp, ipv4: true}}\n    \
-             - {{type: static, ipv6: true, address: '2001:db8::1/64', gateway: 'fe80::1'}}\n"
+             - {{type: static, ipv6: true, address: '2001:db8::1/64', gateway: 'fe80::1', dns_nameservers: ['2001:db8::53']}}\n"
         ),
 
         (Cloud::Oracle, _) if request.header("Authorization") != "Bearer Oracle" => return Err(401),

@@ -35,9 +35,11 @@ fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataE
     let names = [&compute["osProfile"]["computerName"], &compute["name"]];
     let name = names.into_iter().filter_map(|name| name.as_str()).find(|name| !name.is_empty());
     let keys = compute["publicKeys"].as_array().into_iter().flatten().filter_map(|key| key["keyData"].as_str());
+    // A key that Azure has generated may have a line end after every 64 characters.
+    let keys: Vec<String> = keys.map(|key| key.replace("\r\n", "")).collect();
     Ok(PlatformFiles {
         user_data: decode_value("userData", compute["userData"].as_str(), "base64")?,
-        meta_data: render_meta_data(name, keys),
+        meta_data: render_meta_data(name, keys.iter().map(String::as_str)),
         ..PlatformFiles::default()
     })
 }

@@ -25,7 +25,7 @@ fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataE
     let metadata = parse_yaml_object(METADATA_PATH, &service.get(METADATA_PATH, &[])?)?;
     let keys = metadata["public-keys"].as_array().into_iter().flatten().filter_map(Value::as_str);
     // The network-config adds only IPv6 to what DHCP gives, and no user can correct it. So an error stops no boot.
-    let network_config = metadata.get("network-config").map(render_json);
+    let network_config = metadata.get("network-config").map(|config| render_json(&prefer_dhcp_name_servers(config)));
     let problem = network_config.as_ref().and_then(|bytes| {
         network::parse_network_config(Source::UserData { file: METADATA_PATH.to_owned() }, bytes).problems.pop()
     });
@@ -36,4 +36,19 @@ fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataE
         vendor_data: None,
         note: problem.map(|problem| format!("the machine uses only DHCP, and has no IPv6 address: {problem}")),
     })
+}
+
+/// Hetzner's two IPv6 name servers would come before those from DHCP. The kubelet gives CoreDNS only the first three,
+/// and pods with IPv4 can't reach those two.
+fn prefer_dhcp_name_servers(config: &Value) -> Value {
+    let mut config = config.clone();
+    let cards = config.get_mut("config").and_then(Value::as_array_mut).into_iter().flatten();
+    for subnets in cards.filter_map(|card| card.get_mut("subnets")?.as_array_mut()) {
+        if subnets.iter().any(|subnet| subnet["type"] == "dhcp") {
+            for subnet in subnets.iter_mut().filter_map(Value::as_object_mut) {
+                subnet.remove("dns_nameservers");
+            }
+        }
+    }
+    config
 }

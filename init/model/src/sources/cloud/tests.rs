@@ -55,6 +55,22 @@ fn unsupported_network_of_hetzner_leaves_dhcp() {
 }
 
 #[test]
+fn hetzner_names_its_ipv6_name_servers_only_without_dhcp() {
+    let has_server = |answer| {
+        let config = Cloud::Hetzner.fetch_files(&FixedAnswer(answer)).unwrap().network_config.unwrap();
+        String::from_utf8_lossy(&config).contains("2001:db8::53")
+    };
+    assert!(has_server(
+        "network-config: {version: 1, config: [{type: physical, name: eth0, subnets: [\
+         {type: static, address: '2001:db8::1/64', dns_nameservers: ['2001:db8::53']}]}]}"
+    ));
+    assert!(!has_server(
+        "network-config: {version: 1, config: [{type: physical, name: eth0, subnets: [{type: dhcp}, \
+         {type: static, address: '2001:db8::1/64', dns_nameservers: ['2001:db8::53']}]}]}"
+    ));
+}
+
+#[test]
 fn custom_data_is_found_with_any_namespace_prefix() {
     let parse = |inner: &str| {
         let file = format!(
