@@ -174,6 +174,7 @@ pub fn split_ssh_keys(text: &str) -> Vec<String> {
     if crate::settings::redaction::contains_private_key(text) {
         return vec![text.to_owned()];
     }
+    let text = convert_ssh2_keys(text);
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let keys = lines.flat_map(|line| {
         let find_type =
@@ -187,6 +188,31 @@ pub fn split_ssh_keys(text: &str) -> Vec<String> {
         starts.iter().zip(ends).map(key).collect::<Vec<_>>()
     });
     keys.collect()
+}
+
+/// Rewrites each key in the format of RFC 4716, which PuTTYgen saves, as a line of `authorized_keys`. Of a damaged one
+/// only the first line is left, so that it causes one error.
+fn convert_ssh2_keys(text: &str) -> String {
+    const BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
+    let convert_block = |block: &str| {
+        let (mut comment, mut encoded) = ("", String::new());
+        let unfolded = block.replace("\\\r\n", "").replace("\\\n", "");
+        for line in unfolded.lines().map(str::trim) {
+            match line.split_once(':') {
+                Some((tag, value)) if tag.eq_ignore_ascii_case("comment") => comment = value.trim().trim_matches('"'),
+                Some(_) => {}
+                None => encoded += line,
+            }
+        }
+        let blob = STANDARD.decode(&encoded).ok()?;
+        Some(format!("{} {encoded} {comment}", str::from_utf8(SshReader(&blob).read_string()?).ok()?))
+    };
+    let mut parts = text.split(BEGIN);
+    let before = parts.next().unwrap_or_default().to_owned();
+    parts.fold(before, |done, part| {
+        let (block, rest) = part.split_once("---- END SSH2 PUBLIC KEY ----").unwrap_or((part, ""));
+        done + &convert_block(block).unwrap_or_else(|| BEGIN.to_owned()) + rest
+    })
 }
 
 /// Returns whether a key in binary form begins with its type and contains more than that.
@@ -338,6 +364,19 @@ mod tests {
     fn ssh_keys_on_one_line_are_split_in_their_order() {
         let rsa = "ssh-rsa AAAAB3 bob";
         assert_eq!(split_ssh_keys(&format!("{rsa}, {ED25519}")), [rsa, ED25519]);
+    }
+
+    #[test]
+    fn key_that_puttygen_saves_becomes_one_line() {
+        let [kind, encoded] = [0, 1].map(|index| ED25519.split(' ').nth(index).unwrap());
+        let (first, second) = encoded.split_at(64);
+        let block = format!(
+            "---- BEGIN SSH2 PUBLIC KEY ----\r\nComment: \"ann: \\\r\nlaptop\"\r\nx-note: a\r\n{first}\r\n{second}\r\n\
+             ---- END SSH2 PUBLIC KEY ----\r\n"
+        );
+        let line = format!("{kind} {encoded} ann: laptop");
+        assert_eq!(split_ssh_keys(&format!("{block}{ED25519}\n{block}")), [&line, ED25519, &line]);
+        assert_eq!(split_ssh_keys(&block.replace(second, "?")), ["---- BEGIN SSH2 PUBLIC KEY ----"]);
     }
 
     #[test]
