@@ -478,18 +478,17 @@ impl Validator {
             let expected = format!("a block that does not overlap {other_key}, which is {other}");
             self.add_error(key, &cidr.to_string(), &expected);
         }
-        if let Some(subnet) = settings.node.ip_subnet.filter(|it| it.address.is_ipv4() != pods.address.is_ipv4()) {
-            let expected = format!("a subnet of the same family as cluster.pod-cidr, which is {pods}");
-            self.add_error("node.ip", &subnet.to_string(), &expected);
-        }
-        if let Some(ip) = settings.node.ip {
+        let address = settings.node.ip.map(|ip| ("an address", ip.to_string(), ip, u8::MAX));
+        let subnet = settings.node.ip_subnet.map(|it| ("a subnet", it.to_string(), it.address, it.prefix));
+        if let Some((kind, text, ip, prefix)) = address.or(subnet) {
             if ip.is_ipv4() != pods.address.is_ipv4() {
-                let expected = format!("an address of the same family as cluster.pod-cidr, which is {pods}");
-                self.add_error("node.ip", &ip.to_string(), &expected);
+                let expected = format!("{kind} of the same family as cluster.pod-cidr, which is {pods}");
+                self.add_error("node.ip", &text, &expected);
             }
+            // A subnet that is wider than a block also has addresses outside it.
             for (name, block) in [pods_entry, services_entry] {
-                if block.contains(ip) {
-                    self.add_error("node.ip", &ip.to_string(), &format!("an address outside {name}, which is {block}"));
+                if block.contains(ip) && prefix >= block.prefix {
+                    self.add_error("node.ip", &text, &format!("{kind} outside {name}, which is {block}"));
                 }
             }
         }
