@@ -4,8 +4,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use strsim::osa_distance;
+
 use crate::sources::network::{Link, NetworkConfigReader, Route, version1};
 use crate::sources::tree::DocumentNode;
+
+/// The keys of a link that are applied, or that only identify it.
+const LINK_KEYS: [&str; 6] = ["id", "vif_id", "type", "name", "ethernet_mac_address", "mtu"];
 
 /// The keys of a network that are applied, or that only identify it.
 const NETWORK_KEYS: [&str; 14] = [
@@ -60,6 +65,7 @@ fn parse_link(
         reader.add_error("links.type", node.line, format!("a {kind}"), expected);
         return None;
     }
+    check_other_keys(reader, "links", node, &LINK_KEYS);
     let mut link = Link { id: id.to_owned(), line: node.line, ..Link::default() };
     match (node.get_given("ethernet_mac_address"), node.get_given("name")) {
         (Some(mac), _) => link.match_mac = Some(reader.parse_mac("links.ethernet_mac_address", mac)?),
@@ -74,10 +80,19 @@ fn parse_link(
     Some(link)
 }
 
-fn read_network(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &DocumentNode) {
-    for (key, _) in node.list_other_entries(&NETWORK_KEYS) {
-        reader.fragment.add_not_applied(&format!("networks.{key}"));
+/// A cloud may add keys of its own, which its users can't remove. So only a misspelt key is an error.
+fn check_other_keys(reader: &mut NetworkConfigReader<'_>, group: &str, node: &DocumentNode, known: &[&str]) {
+    for (key, value) in node.list_other_entries(known) {
+        if known.iter().any(|name| key.len() <= name.len() + 1 && osa_distance(key, name) == 1) {
+            reader.add_unsupported_key(group, key, value, &[]);
+        } else {
+            reader.fragment.add_not_applied(&format!("{group}.{key}"));
+        }
     }
+}
+
+fn read_network(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &DocumentNode) {
+    check_other_keys(reader, "networks", node, &NETWORK_KEYS);
     let services = reader.list_member_items("networks.services", node);
     link.dns.extend(parse_name_servers(reader, &services));
     if let Some(servers) = node.get_given("dns_nameservers") {
@@ -99,6 +114,10 @@ fn read_network(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &Do
         Some("ipv4_dhcp") => {
             link.dhcp4 = true;
             link.dhcp4_options.extend(dhcp_metric);
+            // Only for IPv6 does Nova also name the address that the machine will get.
+            for key in ["address", "ip_address"].into_iter().filter(|key| node.get_given(key).is_some()) {
+                reader.fragment.add_not_applied(&format!("networks.{key}"));
+            }
         }
         Some("ipv6_dhcp" | "ipv6_dhcpv6-stateful" | "ipv6_dhcpv6-stateless") => {
             (link.dhcp6, link.accept_ra) = (true, Some(true));
@@ -112,12 +131,12 @@ fn read_network(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &Do
             // Router advertisements are not needed where the platform gives all addresses.
             link.accept_ra = link.accept_ra.or(kind.ends_with('6').then_some(false));
             link.addresses.extend(version1::parse_static_address(reader, "networks", node));
-            let gateway = node.get_given("gateway").and_then(|via| reader.parse_address("networks.gateway", via));
-            if !link.routes.iter().any(|route| route.to.is_none() && route.via == gateway) {
-                link.routes.extend(gateway.map(|via| Route::default_via(via, metric)));
-            }
         }
         _ => reader.add_invalid_member("networks.type", node, "ipv4, ipv4_dhcp, ipv6 or ipv6_slaac"),
+    }
+    let gateway = node.get_given("gateway").and_then(|via| reader.parse_address("networks.gateway", via));
+    if !link.routes.iter().any(|route| route.to.is_none() && route.via == gateway) {
+        link.routes.extend(gateway.map(|via| Route::default_via(via, metric)));
     }
 }
 

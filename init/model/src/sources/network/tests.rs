@@ -147,6 +147,18 @@ fn openstack_network_gives_gateway_and_name_servers_once() {
 }
 
 #[test]
+fn openstack_drops_no_key_silently_and_refuses_only_misspelt_ones() {
+    let dhcp = make_openstack("type: ipv4_dhcp, gateway: 10.0.0.1");
+    assert_outcome(&dhcp, &["Gateway=10.0.0.1", "!problem"]);
+    assert_outcome(&dhcp.replace("gateway", "gatway"), &["problem: network-config networks.gatway"]);
+    assert_outcome(&dhcp.replace("id: a", "id: a, mut: 1400"), &["problem: network-config links.mut"]);
+    let config = dhcp.replace("id: a", "id: a, vendor: 1").replace("gateway", "ip_address");
+    let fragment = parse_network_config(Source::Default, config.as_bytes());
+    assert!(fragment.problems.is_empty());
+    assert_eq!(fragment.not_applied, ["links.vendor", "networks.ip_address"]);
+}
+
+#[test]
 fn gateways_outside_the_network_are_on_the_link() {
     let with_gateway = |gateway| make_version2(&format!("addresses: [10.0.0.5/24, 'fd00::5/64'], {gateway}"));
     assert_outcome(&with_gateway("gateway6: 'fd01::1'"), &["GatewayOnLink=yes", "typing error", "!problem"]);
