@@ -122,8 +122,21 @@ impl MaintenanceRequest {
         }
     }
 
-    pub(super) fn changes_cluster_upgrade(&self) -> bool {
-        matches!(self, Self::Upgrade { cluster: true, .. } | Self::SteerUpgrade { .. })
+    pub(super) fn needs_current_admins(&self) -> bool {
+        match self {
+            Self::Upgrade { cluster, .. } => *cluster,
+            Self::SteerUpgrade { .. } | Self::Backup {} => true,
+            Self::UpgradeStatus {}
+            | Self::Rollback { .. }
+            | Self::ReleaseList {}
+            | Self::ReleaseVerify {}
+            | Self::ResetTarget {}
+            | Self::Reset { .. }
+            | Self::Node { .. }
+            | Self::EtcdSnapshot {}
+            | Self::EtcdList {}
+            | Self::EtcdRestore { .. } => false,
+        }
     }
 
     /// Returns the command that sends this request, for logs and suggestions.

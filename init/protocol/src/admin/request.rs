@@ -187,9 +187,7 @@ impl AdminRequest {
     /// because the request concerns the machine alone, or is needed when no API server answers.
     pub fn needs_current_admins(&self) -> bool {
         match self {
-            AdminRequest::Maintenance(request) => {
-                request.changes_cluster_upgrade() || matches!(request, MaintenanceRequest::Backup {})
-            }
+            AdminRequest::Maintenance(request) => request.needs_current_admins(),
             other => !other.is_allowed_on_workers(),
         }
     }
