@@ -78,6 +78,7 @@ fn documented_boot_errors_exist_in_the_sources() {
         "protocol/src/discovery/console_text.rs",
         "model/src/disk/var_error.rs",
         "model/src/older_var.rs",
+        "model/src/settings/founder_keys.rs",
         "protocol/src/enrolment/handshake_error.rs",
         "model/src/console_text/mod.rs",
     ]

@@ -81,7 +81,7 @@ fn check_missing_etcd_data(env: &mut TestEnvironment) -> Result<()> {
     let mut machine = env.start_machine(spec)?;
     machine.console().wait_for("etcd's database and a fix on the console", OUTPUT_TIMEOUT, |text| {
         let reason = text.find(paths::ETCD_DATABASE)?;
-        text[reason..].find("restore /var/lib/etcd from a snapshot").map(drop)
+        text[reason..].find("restore a backup with kubeboot.restore=").map(drop)
     })?;
     ensure!(await_etcd_port(env, 0, ETCD_START_TIMEOUT).is_err(), "etcd was started");
     // A clean shutdown, so that everything written is on the disk.

@@ -152,8 +152,8 @@ fn build_damaged_settings_error(reason: &str) -> CommandError {
             reasons: vec![reason.to_owned()],
             state: "Nothing was changed.".to_owned(),
             fix: vec![
-                format!("restore {} from a backup,", paths::PINNED_SETTINGS),
-                "or give up the node: kubeboot reset".to_owned(),
+                "after a reset, join again, or restore a backup with kubeboot.restore= (docs/backup.md).".to_owned(),
+                "A reset erases this machine's state: kubeboot reset".to_owned(),
             ],
         },
     }

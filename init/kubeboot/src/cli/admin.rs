@@ -30,7 +30,7 @@ enum AdminCommand {
     /// Allow an ssh key to administer the cluster
     #[command(after_help = "Examples:\n  \
         kubeboot --node 10.0.0.10 admin add --key-file ~/.ssh/id_ed25519.pub\n  \
-        kubeboot admin add 'ssh-ed25519 AAAA… bob'    on a control plane, as root")]
+        kubeboot --node 10.0.0.10 admin add 'ssh-ed25519 AAAA… bob'")]
     Add {
         /// The public key
         #[arg(value_name = "KEY", conflicts_with = "key_file", required_unless_present = "key_file")]

@@ -28,7 +28,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
     kubeboot join 10.0.0.10                                   asks for the token\n  \
     kubeboot join 10.0.0.10 --token-file /root/worker.token   takes it from a file; - is standard input\n  \
     kubeboot join cp-1.example:7440 name=w-1                  with settings (docs/settings.md)\n\n\
-    To create a token on a control plane: kubeboot token create. With a worker's (kb1w-…) the machine becomes a worker,\n\
+    An admin gets a token from kubeboot token create. With a worker's (kb1w-…) the machine becomes a worker,\n\
     with a control plane's (kb1c-…) a further control plane. The result is the same as starting it with kubeboot.role=,\n\
     kubeboot.token= and kubeboot.join=.")]
 pub struct Args {

@@ -15,7 +15,7 @@ use crate::cli::{OutputFormat, issued_kubeconfig, token};
 #[command(after_help = "Examples:\n  \
     kubeboot --node 10.0.0.10 kubeconfig -o kubeconfig\n  \
     kubeboot --node 10.0.0.10 --fingerprint 0f3a…9c kubeconfig -o kubeconfig    the first time\n  \
-    kubeboot kubeconfig > admin.conf    on a control plane, as root\n\n\
+    kubeboot --node 10.0.0.10 kubeconfig > admin.conf\n\n\
     The private key is created on this machine. The certificate gives full control of the cluster, and can't be revoked\n\
     before it expires.")]
 pub struct Args {

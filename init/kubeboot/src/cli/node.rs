@@ -18,7 +18,7 @@ use crate::cli::target::{RequestScope, Target};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
-    kubeboot node remove w-7        on a control plane, for a worker or another control plane")]
+    kubeboot --node 10.0.0.10 node remove w-7    for a worker or another control plane")]
 pub struct Args {
     #[command(subcommand)]
     command: NodeCommand,

@@ -183,7 +183,7 @@ impl Target {
 fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandError> {
     let summary = "The cluster can't be administered from here";
     let failed = |reason: String, fix: &str| build_error(Exit::Failure, summary, reason, fix);
-    let fix = "name a control plane with --node, or run it as root on one.";
+    let fix = "name a control plane with --node.";
     let root = SystemRoot::host();
     // Without root, the file can't be read, and whether it exists is not known.
     if matches!(files::read_optional(&root.path(paths::PINNED_SETTINGS)), Ok(None)) {

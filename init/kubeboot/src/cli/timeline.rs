@@ -55,7 +55,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         }
         Err(error) => {
             let output = if args.output == TimelineFormat::Json { OutputFormat::Json } else { OutputFormat::Text };
-            let fix = "name a node with --node, or run it as root on one.";
+            let fix = "name a node with --node.";
             let error = build_error(Exit::Failure, "The timeline of this boot can't be shown", error, fix);
             output::finish_command("timeline", output, Err(error))
         }

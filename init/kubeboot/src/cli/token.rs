@@ -32,8 +32,7 @@ use crate::sys::root::SystemRoot;
 #[command(after_help = "Examples:\n  \
     kubeboot token generate                        a new cluster's tokens, and how machines are started with them\n  \
     kubeboot token generate --seed > seed.token    only the founder's, for a credential or user-data\n  \
-    kubeboot token create                          on a control plane: a fresh token for workers\n  \
-    kubeboot --node 10.0.0.10 token create         from anywhere, as an admin\n  \
+    kubeboot --node 10.0.0.10 token create         a fresh token for workers\n  \
     kubeboot token list\n  \
     kubeboot token inspect < worker.token          what a token is for, and where a typing error is")]
 pub struct Args {

@@ -117,7 +117,7 @@ impl ErrorCause {
     /// Returns the fix, if it is the same whichever operation failed.
     pub fn suggest_fix(self) -> Option<&'static str> {
         match self {
-            ErrorCause::DiskFull => Some("make room on /var: a larger disk, or delete what is not needed"),
+            ErrorCause::DiskFull => Some("make room on /var: enlarge the disk and restart the machine, or delete pods"),
             ErrorCause::DiskReadOnly => {
                 Some("restart the machine: /var became read-only, as it does after a fault of its disk")
             }

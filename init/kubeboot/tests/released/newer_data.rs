@@ -13,6 +13,7 @@ use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::plan::plan_rollout;
 use model::cluster_upgrade::report::{ClusterNode, REPORT_ANNOTATION};
 use model::cluster_upgrade::view::ClusterUpgradeView;
+use model::kubernetes::addons::describe_newer_addons;
 use model::paths;
 use protocol::admin::objects::{AdminObject, UserObject, format_admin_object_name};
 use serde_json::{Value, json};
@@ -85,6 +86,8 @@ fn unknown_addon_stays_in_the_settings() {
     change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["addons"] = json!(["coredns", "metrics"]));
     let this_node = ThisNode::load(&root).unwrap();
     assert_eq!(this_node.pinned.settings.addons, ["coredns", "metrics"]);
+    let [note] = &describe_newer_addons(&this_node.pinned.settings.addons)[..] else { panic!("expected one note") };
+    assert_says_newer(note, "\"metrics\"");
     assert_eq!(plan_boot(&root, &this_node).unwrap(), []);
     change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["addons"] = json!(["\u{1b}[0m"]));
     assert!(node::find_damaged_record(&root).unwrap().contains("is damaged"));
@@ -127,7 +130,7 @@ fn slot_table_with_an_unknown_state_is_not_replaced_by_its_copy() {
     change_file(&root, paths::SLOTS_COPY, add_state);
     assert_says_newer(slot_table::read_slots(&root).unwrap_err(), "later");
     change_file(&root, paths::SLOTS_COPY, |json| json["sha256"] = json!(""));
-    assert!(slot_table::read_slots(&root).unwrap_err().to_string().ends_with("then kubeboot reset"));
+    assert!(slot_table::read_slots(&root).unwrap_err().to_string().contains("kubeboot.reset="));
 }
 
 #[test]

@@ -95,7 +95,8 @@ impl Rollout {
         let context = StagingContext { now, os_level, running: report.effective_version, lowest_allowed: None };
         let errors = find_staging_errors(&self.manifest, &context);
         errors.iter().find_map(|error| name_rule(&self.manifest, error)).or_else(|| {
-            let reason = format!("/var can't spare {}. Fix: free space there", format_size(self.length));
+            let reason =
+                format!("/var can't spare {}. Fix: enlarge the disk, or delete pods", format_size(self.length));
             (report.spare_bytes < self.length).then(|| refuse("disk-space", reason))
         })
     }

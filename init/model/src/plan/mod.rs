@@ -264,26 +264,14 @@ impl StateError {
     /// Returns what the admin can do about it.
     pub fn fix(&self) -> Vec<String> {
         match self {
-            StateError::Irreplaceable { path, .. } => {
-                vec![
-                    format!("restore {path} from a backup and restart the machine,"),
-                    "or give up the cluster: kubeboot reset".to_owned(),
-                ]
-            }
-            StateError::LostNodeIdentity { path, .. } => {
-                vec![
-                    format!("restore {path} from a backup and restart the machine,"),
-                    "or join again as a new machine, with a new token, after: kubeboot reset".to_owned(),
-                ]
-            }
-            StateError::EtcdDataMissing { .. } => {
-                vec![
-                    format!("restore {} from a snapshot or a backup and restart the machine,", paths::ETCD_DATA),
-                    "or, if other control planes run: kubeboot node remove NAME on one of them, then kubeboot reset here, \
-                     and join again,"
-                        .to_owned(),
-                    "or give up the cluster: kubeboot reset".to_owned(),
-                ]
+            StateError::Irreplaceable { .. } | StateError::EtcdDataMissing { .. } => vec![
+                "if other control planes run: kubeboot --node OTHER node remove NAME; after a reset, join again,"
+                    .to_owned(),
+                "or, after a reset, restore a backup with kubeboot.restore= (docs/backup.md).".to_owned(),
+                "A reset erases this machine's state: kubeboot reset".to_owned(),
+            ],
+            StateError::LostNodeIdentity { .. } => {
+                vec!["join again as a new machine, with a new token, after: kubeboot reset".to_owned()]
             }
             StateError::JoinInterrupted { .. } => {
                 vec![

@@ -7,7 +7,7 @@ pub(super) fn check_var_file_system(context: &CheckContext) -> CheckOutcome {
     check_if_known(&context.facts.var, |var| {
         let description = format!("/var is {} ({})", var.fs_type, var.source);
         if var.read_only {
-            let fix = "see the kernel's messages: it makes a damaged file system read-only. If the disk is failing, replace it";
+            let fix = "restart the machine, which checks the file system. If the disk is failing, replace it";
             return error(format!("{description}, mounted read-only"), fix).into();
         }
         let fix = "boot the image from a disk on which systemd-repart can create a partition labelled kubeboot-var";
@@ -36,7 +36,7 @@ pub(super) fn check_var_space(context: &CheckContext) -> CheckOutcome {
         let mut findings: Vec<Finding> = Vec::new();
         let free =
             format!("{} of {} are free on /var ({})", format_size(var.available), format_size(var.total), var.source);
-        let fix = "give the machine a larger disk, or delete what is not needed";
+        let fix = "give the machine a larger disk";
         // evictionHard of `kubernetes::kubelet`: nodefs.available below 10 %, nodefs.inodesFree below 5 %.
         if var.available < GIB {
             findings.push(error(format!("only {free}"), fix));

@@ -110,7 +110,8 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
         plan.refusals.push(refuse("one-at-a-time", format!("an upgrade or a rollback has not ended. Fix: {fix}")));
     }
     if plan.needed_bytes > plan.spare_bytes {
-        let reason = format!("{}. Fix: free space there, or enlarge the disk", plan.describe_space());
+        let reason =
+            format!("{}. Fix: enlarge the disk and restart the machine, or delete pods", plan.describe_space());
         plan.refusals.push(refuse("disk-space", reason));
     }
     if !options.force {

@@ -293,7 +293,7 @@ fn kubelet_certificate_is_renewed_and_replaces_a_symlink() {
     };
     assert!(!issued(NOW + 3 * DAY));
     assert!(issued(NOW + 6 * DAY), "two thirds of a week are over");
-    // An earlier version used a symlink.
+    // A symlink in the certificate's place is read, and replaced at the renewal.
     let target = root.path(LeafCertificate::KubeletClient.files().certificate_path());
     let previous = target.with_file_name("kubelet-client-kubeboot.pem");
     std::fs::rename(&target, &previous).unwrap();
@@ -345,7 +345,7 @@ fn ready_node_does_not_start_without_etcd_data() {
         write_etcd_data(&root, database, log);
         let error = plan_steps(&root, NOW).unwrap_err();
         assert!(error.to_string().starts_with(&format!("{missing_path} (etcd's ")), "{error}");
-        assert!(error.fix().concat().contains("restore /var/lib/etcd from a snapshot"), "{:?}", error.fix());
+        assert!(error.fix().concat().contains("restore a backup with kubeboot.restore="), "{:?}", error.fix());
     }
     let after =
         read_all_files(&root).into_keys().filter(|path| !path.starts_with(paths::ETCD_DATA)).collect::<Vec<_>>();
