@@ -225,6 +225,12 @@ pub fn compile_libraries() -> Result<()> {
     results.into_iter().collect()
 }
 
+/// Lets the linters and Go's tests fill their caches. What they find is left to a run.
+pub fn analyse_libraries() {
+    let options = CheckOptions { profile: BuildProfile::Quick, is_long: false };
+    let _ = (run_go_unit_tests(), linters::run_go_vet(options), linters::run_clippy(options));
+}
+
 fn run_unit_tests() -> Result<TestCounts> {
     // Tests read a partition table, and create and unpack volumes.
     host::ensure_packages(&["fdisk", "mtools", "xorriso"])?;

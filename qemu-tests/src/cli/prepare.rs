@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use image_builder::cache::Cache;
-use image_builder::components::{ComponentSource, build_conformance_tests, collect_components};
+use image_builder::components::{
+    ComponentSource, build_conformance_tests, build_ec2_metadata_mock, collect_components,
+};
 use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::tools_tree::ToolsTree;
 
@@ -67,7 +69,9 @@ pub(super) fn prepare(options: &CliOptions, jobs: &[ScenarioJob]) -> Result<()> 
             first.push(define_build(|cache| build_conformance_tests(cache).map(drop)));
         }
         let tools = define_build(|cache| ToolsTree::ensure(cache).map(drop));
-        vec![first, vec![tools, define_build(|_| uml::kernel::get_or_build().map(drop))]]
+        let kernel = define_build(|_| uml::kernel::get_or_build().map(drop));
+        let mock = define_build(|cache| build_ec2_metadata_mock(cache).map(drop));
+        vec![first, vec![tools, kernel, mock]]
     };
     let mut builds = BackgroundBuilds::start(list_queues());
     // The libraries are compiled even if the checkout's own code is half edited.
@@ -75,6 +79,7 @@ pub(super) fn prepare(options: &CliOptions, jobs: &[ScenarioJob]) -> Result<()> 
     if let Err(error) = quick {
         eprintln!("The checkout's own code does not compile at the moment: {error:#}");
     }
+    checks::analyse_libraries();
     builds.wait();
     // This takes the results from the cache, and returns the error of a build that failed.
     list_queues().into_iter().flatten().try_for_each(|build| build())?;

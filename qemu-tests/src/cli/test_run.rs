@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::Cache;
-use image_builder::components::build_conformance_tests;
+use image_builder::components::{build_conformance_tests, has_conformance_tests};
 use image_builder::{find_repository_root, host};
 
 use super::long_run::LongRunRecord;
@@ -38,6 +38,7 @@ const MAX_BOOT_TIME_RATIO: f64 = 20.0;
 
 /// Reasons why a test was not run.
 pub(super) const UNSUPPORTED: &str = "this kind of machine can't run them";
+const NOT_COMPILED: &str = "upstream's tests are not compiled yet (--prepare --only conformance does that)";
 const TOO_LATE: &str = "the run would take too long";
 
 /// Returns an error unless this process is allowed to run machines and the cache has enough free space.
@@ -113,6 +114,11 @@ pub(super) fn run_checks_and_scenarios(
         println!("{} of {selected} tests have passed before with these sources", selected - checks.len() - jobs.len());
     }
     options.report_left_out(seed, &mut results.summary);
+    if is_whole && !options.long && !has_conformance_tests(&Cache::open()?)? {
+        for job in jobs.extract_if(.., |job| job.scenario.requirements.conformance_tests) {
+            results.summary.add_not_run(job.scenario.name, NOT_COMPILED);
+        }
+    }
     if !has_released_commit() && jobs.iter().any(|job| job.scenario.requirements.release == TestRelease::Released) {
         let reason = format!("this copy lacks commit {RELEASED_COMMIT:.7} (git fetch --unshallow gets it)");
         results

@@ -59,12 +59,7 @@ pub(super) fn build_group(
     if let Some(packages) = group.cgo_packages {
         host::ensure_packages(packages)?;
     }
-    let plan = BuildPlan {
-        group,
-        folder: locate_group_directory(group),
-        modfile: select_modfile(group, kubernetes),
-        linker_flags: format_linker_flags(group, kubernetes, version),
-    };
+    let plan = plan_build(group, kubernetes, version);
     let key = compute_cache_key(&plan)?;
     let built = cache.get_or_create(&format!("components/{}", group.name), &key, EntryCheck::Content, |folder| {
         eprintln!("       building {} {version}", group.name);
@@ -74,6 +69,21 @@ pub(super) fn build_group(
         verify_reproducible_build(cache, &plan, &key, &built)?;
     }
     Ok(built)
+}
+
+/// Returns whether [`build_group`] would find the group in the cache.
+pub(super) fn is_built(cache: &Cache, group: &ComponentGroup, kubernetes: &KubernetesVersion) -> Result<bool> {
+    let key = compute_cache_key(&plan_build(group, kubernetes, &read_pinned_version(group, kubernetes)?))?;
+    Ok(cache.root().join("components").join(group.name).join(key.as_str()).exists())
+}
+
+fn plan_build<'a>(group: &'a ComponentGroup, kubernetes: &'a KubernetesVersion, version: &str) -> BuildPlan<'a> {
+    BuildPlan {
+        group,
+        folder: locate_group_directory(group),
+        modfile: select_modfile(group, kubernetes),
+        linker_flags: format_linker_flags(group, kubernetes, version),
+    }
 }
 
 /// Computes the cache key from everything that can change the result.
