@@ -44,11 +44,17 @@ pub enum DiskFormat {
 }
 
 impl DiskFormat {
-    /// The size of the disk unless the user names one. Three formats keep the image's own size: they are written to
-    /// disks of any size, or enlarged by commands that refuse to shrink.
+    /// The size of the disk unless the user names one. Raw images keep their own size, because they are written to
+    /// disks of any size. A qcow2 is just large enough to start, because platforms enlarge it, and refuse to shrink it.
     #[must_use]
     pub fn default_size(self) -> Option<DiskSize> {
-        (!matches!(self, Self::Raw | Self::Qcow2 | Self::Zst)).then_some(DiskSize::USABLE)
+        match self {
+            Self::Raw | Self::Zst => None,
+            Self::Qcow2 => Some(DiskSize::MIN),
+            Self::Vmdk | Self::Ova | Self::Vhdx | Self::Vdi | Self::Vhd | Self::VhdDynamic | Self::Gce => {
+                Some(DiskSize::USABLE)
+            }
+        }
     }
 }
 
@@ -164,9 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn only_formats_that_users_enlarge_keep_the_size_of_the_image() {
+    fn only_raw_images_are_too_small_to_start() {
         let formats = <DiskFormat as clap::ValueEnum>::value_variants().iter().copied();
-        let small: Vec<_> = formats.filter(|format| format.default_size() != Some(DiskSize(20))).collect();
-        assert_eq!(small, [DiskFormat::Raw, DiskFormat::Qcow2, DiskFormat::Zst]);
+        let small: Vec<_> = formats.filter(|format| format.default_size().is_none_or(|size| size.0 < 7)).collect();
+        assert_eq!(small, [DiskFormat::Raw, DiskFormat::Zst]);
     }
 }

@@ -149,7 +149,7 @@ struct BuildArgs {
     /// Format of the disk image
     #[arg(long, default_value = "raw", value_parser = build_format_parser())]
     format: Format,
-    /// Size of the disk in GiB, such as 40G [default: 20G; for raw, qcow2 and zst, only that of the image's partitions]
+    /// Size of the disk in GiB, such as 40G [default: 20G; 7G for qcow2; for raw and zst, that of the partitions]
     #[arg(long, requires = "output")]
     size: Option<DiskSize>,
     /// Where to write a copy of the image; without it, the path of the raw image in the cache is printed
