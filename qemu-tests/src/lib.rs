@@ -33,7 +33,6 @@ pub mod released;
 pub mod runner;
 pub mod scenario;
 pub mod scenarios;
-mod slow_clock;
 pub mod summary;
 pub mod test_image;
 pub mod timeout;

@@ -14,12 +14,12 @@ use image_builder::cache::Cache;
 use image_builder::hardware::Hardware;
 use image_builder::image::OsImage;
 use image_builder::qemu::{self, Accelerator, BootMethod, Drive, RunningMachine, find_free_port};
+use image_builder::slow_clock::SlowClock;
 use image_builder::tools_tree::ToolsTree;
 
 use crate::machine::dhcp::DhcpServer;
 use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
 use crate::machine::{ApiEndpoint, Backend, Machine, MachineSpec, StartMethod};
-use crate::slow_clock::{self, SlowClock};
 use crate::transcript::Transcript;
 use crate::wait::{PollOutcome, await_condition, wait_until};
 
@@ -115,7 +115,7 @@ impl Backend for QemuBackend {
             false => qemu::NetworkBackend::None,
         };
         // A machine that has neighbours must keep their time.
-        let slow_clock = self.slow_clock.as_ref().filter(|_| !has_neighbours);
+        let slow_clock = self.slow_clock.clone().filter(|_| !has_neighbours);
         let machine = qemu::MachineConfig {
             hardware: spec.hardware.unwrap_or(Hardware::VIRTIO),
             disk: drive(&spec.disk, false),
@@ -131,7 +131,7 @@ impl Backend for QemuBackend {
             has_terminal: false,
             // A reboot ends the process. The test starts it again, possibly with other kernel parameters.
             extra_arguments: vec!["-no-reboot".into()],
-            environment: slow_clock.map(SlowClock::list_variables).unwrap_or_default(),
+            slow_clock,
         };
         let start = || machine.start(&self.tools);
         let running = if is_on_test_network { test_network.run_inside(start)? } else { start() }?;
@@ -237,7 +237,6 @@ impl Drop for QemuMachine {
         // An error is ignored: a caller that can handle it has called `cut_power` itself. The threads that read the
         // logs then end, and the last one drops the process.
         let _ = self.cut_power();
-        slow_clock::remove_shared_memory(self.lock_process().pid());
     }
 }
 

@@ -22,15 +22,17 @@ pub use parameters::ClusterParameters;
 use serde::Serialize;
 
 use crate::cache::Cache;
+use crate::find_repository_root;
 use crate::host::parse_output_path;
 use crate::image::OsImage;
 use crate::progress::{Progress, announce_work};
 use crate::qemu::{Accelerator, detect_accelerator};
+use crate::slow_clock::SlowClock;
 use crate::tools_tree::ToolsTree;
 
 /// Interval at which the machine's events are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest time for a machine to power off.
+/// Longest time for a machine to power off, by its own clock. The kubelet gives its pods 30 s of that.
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest time for a machine to power off after its boot failed.
 const FAILED_BOOT_POWER_OFF_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,12 +65,18 @@ pub struct BootOptions {
     /// QEMU accelerator; by default KVM if it works, otherwise emulation
     #[arg(long, value_name = "KIND")]
     pub accel: Option<Accelerator>,
+    /// Keep real time also if several emulated machines have more processors than this computer
+    #[arg(long)]
+    pub real_time: bool,
     /// Memory of each machine, in MiB
     #[arg(long, default_value_t = 4096, value_name = "MIB")]
     pub memory: u32,
     /// Processors of each machine
     #[arg(long, default_value_t = 2, value_name = "COUNT")]
     pub cpus: u32,
+    /// QEMU's model of the processor, such as `max`; by default the host's, or x86-64-v2 if it is emulated
+    #[arg(long, value_name = "MODEL")]
+    pub cpu_model: Option<String>,
     /// How long the nodes may take to become Ready, in seconds
     #[arg(long, default_value_t = 1800, value_name = "SECONDS")]
     pub timeout: u64,
@@ -78,6 +86,14 @@ pub struct BootOptions {
     /// Parameters for the first machine, such as kubeboot.role=init
     #[arg(value_name = "KEY=VALUE")]
     pub parameters: Vec<String>,
+}
+
+impl BootOptions {
+    /// Returns whether the machines' periodic work alone could use up the host's processors.
+    fn needs_slow_clock(&self, accelerator: Accelerator, host_processors: usize) -> bool {
+        let processors = (1 + usize::from(self.workers)) * self.cpus as usize;
+        accelerator == Accelerator::Tcg && !self.real_time && self.workers > 0 && processors > host_processors
+    }
 }
 
 /// The summary that `--json` writes.
@@ -165,13 +181,20 @@ pub fn boot_machines(
     let access = &AdminAccess::create(folder, programs)?;
     let images = create_image_volume(tools, folder, &options.image_archives)?;
     let ports = find_free_ports(1 + parameters.machines.len()).context("Cannot find free ports")?;
-    let template = MachineTemplate { tools, image, options, access, accelerator, folder, api_port: ports[0], images };
+    let host_processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let slow_clock =
+        options.needs_slow_clock(accelerator, host_processors).then(|| SlowClock::install(cache)).transpose()?;
+    let api_port = ports[0];
+    let template = MachineTemplate { tools, image, options, access, accelerator, slow_clock, folder, api_port, images };
     let mut machines = Vec::new();
     for ((index, machine), admin_port) in (0..).zip(parameters.machines).zip(&ports[1..]) {
         machines.push(template.start_machine(index, machine, *admin_port)?);
     }
     progress
         .finish_step(&format!("machine configured ({accelerator:?}, {} MiB, {} CPUs)", options.memory, options.cpus));
+    if template.slow_clock.is_some() {
+        eprintln!("       the clocks run at a quarter of the speed: KVM does not work, and processors are scarce");
+    }
     for log in machines.iter().map(|machine| machine.running.console_log()) {
         eprintln!("       console: {} (to type on it: screen {})", log.display(), log.with_extension("").display());
     }
@@ -183,6 +206,7 @@ pub fn boot_machines(
     }
     // After a failure too, the machines power off cleanly if they can, so that their journals are complete.
     let timeout = if outcome.is_ok() { POWER_OFF_TIMEOUT } else { FAILED_BOOT_POWER_OFF_TIMEOUT };
+    let timeout = if template.slow_clock.is_some() { SlowClock::to_host_time(timeout) } else { timeout };
     let result = outcome.and_then(|outcome| match outcome {
         BootOutcome::Interrupted => bail!("Interrupted before the node was Ready"),
         BootOutcome::Ready if options.once => Ok(()),
@@ -222,7 +246,7 @@ fn wait_until_ready(
 }
 
 fn print_instructions(environment: &Path, summary: &BootSummary, has_fingerprint: bool) {
-    println!("\nIn another root shell:\n  . {}", quote_path(environment));
+    println!("\nIn another root shell:\n  cd {}\n  . {}", quote_path(&find_repository_root()), quote_path(environment));
     if summary.kubeconfig.is_some() {
         println!("  kubectl get nodes");
     }
@@ -296,4 +320,24 @@ fn block_signals() -> Result<SignalFd> {
     let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().collect();
     signals.thread_block().context("Cannot block signals")?;
     SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).context("Cannot wait for signals")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn only_an_emulated_cluster_that_overloads_its_host_gets_a_slow_clock() {
+        let is_slow = |line: &str, accelerator, host_processors| {
+            let matches = BootOptions::augment_args(clap::Command::new("boot")).get_matches_from(line.split(' '));
+            BootOptions::from_arg_matches(&matches).unwrap().needs_slow_clock(accelerator, host_processors)
+        };
+        assert!(is_slow("boot --workers 1", Accelerator::Tcg, 3));
+        assert!(!is_slow("boot --workers 1", Accelerator::Tcg, 4));
+        assert!(!is_slow("boot --workers 1", Accelerator::Kvm, 2));
+        assert!(!is_slow("boot --workers 1 --real-time", Accelerator::Tcg, 2));
+        assert!(!is_slow("boot", Accelerator::Tcg, 1));
+    }
 }

@@ -29,6 +29,7 @@ pub mod qemu;
 pub mod release;
 pub mod report;
 pub mod signing_keys;
+pub mod slow_clock;
 pub mod tar;
 pub mod tools_tree;
 

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::hardware::{GUEST_AGENT_SOCKET, Hardware, SEED_DEVICE};
+use crate::slow_clock::{self, SlowClock};
 use crate::tools_tree::ToolsTree;
 
 /// The log of the first serial port, in the machine's folder.
@@ -25,8 +26,12 @@ const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MISSING_ROOT_MESSAGE: &str = "Unable to mount root fs";
 /// Go's runtime sleeps for 20 µs at a time, and each switch between processes empties the emulator's caches. With
 /// the first parameter, sleepers wake together at the next tick. The second skips a test of the timer that a busy host
-/// makes fail.
-const EMULATION_KERNEL_PARAMETER: &str = "highres=off no_timer_check";
+/// makes fail. An emulated processor does not speculate, so the third gives up no protection.
+const EMULATION_KERNEL_PARAMETER: &str = "highres=off no_timer_check mitigations=off";
+/// The level x86-64-v2, with arithmetic for large numbers. Programs prefer AES, AVX and string instructions if they are
+/// offered, but emulated, those are slower than plain code.
+const EMULATED_PROCESSOR: &str =
+    "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+bmi1,+bmi2,+adx,+movbe,+rdrand,+fsgsbase,+x2apic";
 
 /// What runs the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
@@ -121,8 +126,8 @@ pub struct MachineConfig {
     pub has_terminal: bool,
     /// Further arguments for QEMU.
     pub extra_arguments: Vec<String>,
-    /// Environment variables for QEMU: `NAME=VALUE`.
-    pub environment: Vec<String>,
+    /// With it, the machine's time passes more slowly than the host's.
+    pub slow_clock: Option<SlowClock>,
 }
 
 /// A machine that was started. Dropping it cuts the power.
@@ -149,7 +154,7 @@ impl MachineConfig {
         create_private_log(&self.folder.join(CONSOLE_LOG))?;
         let mut secret_files = Vec::new();
         let mut command = tools.command("env");
-        command.args(&self.environment).arg("qemu-system-x86_64");
+        command.args(self.slow_clock.iter().flat_map(SlowClock::list_variables)).arg("qemu-system-x86_64");
         command.args(self.build_arguments(tools, &mut secret_files)?);
         let log = self.folder.join("qemu.log");
         let log = File::create(&log).with_context(|| format!("Cannot create {}", log.display()))?;
@@ -193,7 +198,7 @@ impl MachineConfig {
     fn add_hardware_arguments(&self, arguments: &mut Arguments) {
         let (accelerator, processor) = match self.accelerator {
             Accelerator::Kvm => ("kvm", "host"),
-            Accelerator::Tcg => ("tcg,thread=multi", "max"),
+            Accelerator::Tcg => ("tcg,thread=multi", EMULATED_PROCESSOR),
         };
         arguments.flag("-nodefaults").flag("-no-user-config");
         arguments.option("-machine", self.hardware.machine_type()).option("-accel", accelerator);
@@ -456,6 +461,7 @@ impl Drop for RunningMachine {
         if let Err(error) = self.cut_power() {
             eprintln!("{error:#}");
         }
+        slow_clock::remove_shared_memory(self.pid());
         for path in &self.secret_files {
             let _ = fs::remove_file(path);
         }

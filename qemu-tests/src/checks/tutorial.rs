@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use image_builder::cache::{Cache, remove_directory};
 use image_builder::command::run_command;
 use image_builder::kubeboot_binary::BuildProfile;
+use image_builder::slow_clock::SlowClock;
 use image_builder::{find_repository_root, host};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill, killpg};
@@ -69,6 +70,7 @@ pub(super) fn run_tutorial(options: CheckOptions) -> Result<TestCounts> {
     host::ensure_packages(&["curl", "iproute2", "openssh-client", "util-linux"])?;
     let cache = Cache::open()?;
     build_test_image(&cache, TestRelease::Default, options.profile, None)?;
+    SlowClock::install(&cache)?;
     let folder = tempfile::Builder::new().prefix("tutorial-").tempdir_in(cache.root())?.keep();
     fs::copy(build_busybox_archive()?, folder.join("busybox.tar"))?;
     let quick = if options.profile == BuildProfile::Quick { "--quick " } else { "" };

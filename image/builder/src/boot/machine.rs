@@ -18,6 +18,7 @@ use crate::hardware::Hardware;
 use crate::image::OsImage;
 use crate::qemu::{Accelerator, BootMethod, Drive, MachineConfig, NetworkBackend, RunningMachine};
 use crate::report::ReportFollower;
+use crate::slow_clock::{self, SlowClock};
 use crate::tools_tree::ToolsTree;
 
 /// Lines from the end of the console log that an error shows.
@@ -30,6 +31,7 @@ pub(super) struct MachineTemplate<'a> {
     pub(super) options: &'a BootOptions,
     pub(super) access: &'a AdminAccess,
     pub(super) accelerator: Accelerator,
+    pub(super) slow_clock: Option<SlowClock>,
     /// The first machine's directory. Those of the workers are inside.
     pub(super) folder: &'a Path,
     /// The port of 127.0.0.1 that leads to the first machine's API server.
@@ -79,6 +81,7 @@ impl MachineTemplate<'_> {
             kernel_parameters.extend(self.access.list_parameters());
             port_forwards.push((self.api_port, 6443));
         }
+        kernel_parameters.extend(self.slow_clock.as_ref().map(|_| slow_clock::KERNEL_PARAMETER.to_owned()));
         kernel_parameters.extend(parameters.kernel);
         let (mut volumes, mut extra_arguments) = (Vec::from_iter(self.images.clone()), Vec::new());
         if options.workers > 0 {
@@ -88,6 +91,8 @@ impl MachineTemplate<'_> {
             volumes.push(create_volume(self.tools, &folder, "cidata", &config)?);
             extra_arguments = network::list_card_arguments(self.folder, index, options.workers);
         }
+        // QEMU takes the last `-cpu`.
+        extra_arguments.extend(options.cpu_model.iter().flat_map(|model| ["-cpu".to_owned(), model.clone()]));
         Ok(MachineConfig {
             disk: Drive { path: disk, format: "raw", read_only: false },
             boot_method,
@@ -102,7 +107,7 @@ impl MachineTemplate<'_> {
             folder,
             has_terminal: true,
             extra_arguments,
-            environment: Vec::new(),
+            slow_clock: self.slow_clock.clone(),
         })
     }
 }

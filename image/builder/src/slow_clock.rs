@@ -6,16 +6,21 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use image_builder::cache::{Cache, CacheKey, EntryCheck};
-use image_builder::host;
+
+use crate::cache::{Cache, CacheKey, EntryCheck};
+use crate::host;
 
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// The guest's seconds in one of the host. Every wait in the guest takes longer by its inverse.
 const RATE: f64 = 0.25;
+/// A time server would set the clock forward again and again.
+pub(crate) const KERNEL_PARAMETER: &str = "systemd.mask=systemd-timesyncd.service";
 
 /// A copy of libfaketime that programs of the tools tree can load: they don't see the host's `/usr`.
+#[derive(Debug, Clone)]
 pub struct SlowClock(PathBuf);
 
 impl SlowClock {
@@ -28,14 +33,18 @@ impl SlowClock {
         let key = CacheKey::builder("libfaketime 1").files("library", Path::new(LIBRARY))?.finish();
         let name = "libfaketime.so";
         let folder = cache.get_or_create("libfaketime", &key, EntryCheck::Content, |folder| {
-            fs::copy(LIBRARY, folder.join(name)).map(drop).with_context(|| format!("can't copy {LIBRARY}"))
+            fs::copy(LIBRARY, folder.join(name)).map(drop).with_context(|| format!("Cannot copy {LIBRARY}"))
         })?;
         Ok(Self(folder.join(name)))
     }
 
+    /// Returns how long `guest_time` takes by the host's clock.
+    pub(crate) fn to_host_time(guest_time: Duration) -> Duration {
+        guest_time.div_f64(RATE)
+    }
+
     /// Returns QEMU's environment variables.
-    #[must_use]
-    pub fn list_variables(&self) -> Vec<String> {
+    pub(crate) fn list_variables(&self) -> Vec<String> {
         vec![
             format!("LD_PRELOAD={}", self.0.display()),
             format!("FAKETIME=+0 x{RATE}"),
@@ -46,7 +55,7 @@ impl SlowClock {
 }
 
 /// Removes what libfaketime leaves behind if its process is killed. A later process with that ID would not start.
-pub fn remove_shared_memory(process_id: u32) {
+pub(crate) fn remove_shared_memory(process_id: u32) {
     for name in ["faketime_shm", "sem.faketime_sem"] {
         // After a normal end, or without the library, there is nothing to remove.
         let _ = fs::remove_file(format!("/dev/shm/{name}_{process_id}"));
