@@ -26,7 +26,7 @@ const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MISSING_ROOT_MESSAGE: &str = "Unable to mount root fs";
 /// Go's runtime sleeps for 20 µs at a time, and each switch between processes empties the emulator's caches. With
 /// the first parameter, sleepers wake together at the next tick. The second skips a test of the timer that a busy host
-/// makes fail. An emulated processor does not speculate, so the third gives up no protection.
+/// makes fail. The third trades protection against speculation for speed: these machines are for trials.
 const EMULATION_KERNEL_PARAMETER: &str = "highres=off no_timer_check mitigations=off";
 /// The level x86-64-v2, with arithmetic for large numbers. Programs prefer AES, AVX and string instructions if they are
 /// offered, but emulated, those are slower than plain code.
