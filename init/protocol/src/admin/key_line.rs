@@ -50,6 +50,11 @@ impl AdminKeyLine {
     /// # Errors
     /// Those of [`parse`](Self::parse), and a file with no key or several.
     pub fn from_file_text(text: &str) -> Result<Self, String> {
+        if text.contains("PRIVATE KEY-----") {
+            return Err(
+                "expected an ssh public key, found a private one; the public key's file ends in .pub".to_owned()
+            );
+        }
         match split_key_lines(text)[..] {
             [] => Err("expected an ssh public key, found none".to_owned()),
             [line] => Self::parse(line),
