@@ -193,7 +193,7 @@ pub fn boot_machines(
     progress
         .finish_step(&format!("machine configured ({accelerator:?}, {} MiB, {} CPUs)", options.memory, options.cpus));
     if template.slow_clock.is_some() {
-        eprintln!("       the clocks run at a quarter of the speed: KVM does not work, and processors are scarce");
+        eprintln!("       the clocks run at a quarter of the speed: without KVM, processors are scarce");
     }
     for log in machines.iter().map(|machine| machine.running.console_log()) {
         eprintln!("       console: {} (to type on it: screen {})", log.display(), log.with_extension("").display());

@@ -23,6 +23,7 @@ use crate::etcd::offline_backup::{lies_in_folder, write_offline_backup};
     kubeboot --node 10.0.0.10 backup -o cluster.tar.age\n\n\
     The backup has a snapshot of etcd and the cluster's keys, but not the data of pods' volumes. Every admin with the\n\
     file of an ssh-ed25519 or ssh-rsa key can decrypt it. To bring the cluster back:\n  \
+    umask 077\n  \
     age --decrypt --identity ~/.ssh/id_ed25519 --output cluster.tar cluster.tar.age\n  \
     genisoimage -V backup -r -o backup.iso cluster.tar\n\
     and boot a new machine with that volume and: kubeboot.role=init kubeboot.restore=volume:backup/cluster.tar")]

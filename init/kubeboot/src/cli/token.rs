@@ -108,8 +108,8 @@ struct CreateArgs {
     /// How long the token is valid: a number with s, m, h or d
     #[arg(long, default_value = "24h", value_parser = parse_lifetime)]
     ttl: u64,
-    /// How many machines the token admits. A control plane's token always admits one; a worker's is unlimited by
-    /// default
+    /// How many machines the token admits. A new token for a control plane always admits one; a worker's is unlimited
+    /// by default
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     uses: Option<u32>,
     /// Output format

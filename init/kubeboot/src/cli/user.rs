@@ -113,7 +113,7 @@ fn create_user(args: &CreateArgs, target: &Target) -> Result<Exit, CommandError>
     let scope = args.namespace.as_ref().map_or("the cluster".to_owned(), |namespace| format!("namespace {namespace}"));
     match args.output {
         OutputFormat::Text => print_text(&format!(
-            "{path}: {} may {} {scope} until {}; it has a context for each of {} control planes\n",
+            "{path}: {} may {} {scope} until {}; it has a context for each control plane ({})\n",
             issued.user,
             args.role,
             issued.expires,
