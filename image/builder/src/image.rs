@@ -53,7 +53,7 @@ impl Default for ImageOptions {
 impl ImageOptions {
     pub(crate) fn describe_image(&self) -> OsImageInfo {
         let platform = list_mkosi_profiles(self)[0].to_owned();
-        OsImageInfo { level: OS_LEVELS.max, version: self.version, platform, shell: self.debug, keys: Vec::new() }
+        OsImageInfo { level: OS_LEVELS.max, version: self.version, platform, shell: self.debug, ..OsImageInfo::default() }
     }
 }
 

@@ -86,6 +86,7 @@ fn bootstrap_cluster(root: &SystemRoot) {
         node: &spec.node,
         cluster_id: &cluster.id,
         mtu: 1500,
+        var_bytes: 20 << 30,
         has_host_ca_certs: true,
         emulated_version: None,
         startup_file_digests: BTreeMap::from_iter(digest_startup_files(root)),

@@ -26,8 +26,7 @@ pub struct RenewalResult {
     pub messages: Vec<String>,
     /// Events with the renewed admin certificates, to be published again.
     pub admin_events: Vec<EventKind>,
-    /// Whether the kubelet's client certificate was renewed. The kubelet checks the file only every five minutes. If
-    /// the old certificate had expired, nothing would work until then.
+    /// Whether the kubelet's client certificate was renewed.
     pub kubelet_client_renewed: bool,
 }
 
@@ -216,6 +215,7 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
         membership: this_node.etcd_membership.clone(),
         // Static pods use the host's network, so their manifests contain no MTU.
         mtu: 0,
+        var_bytes: node_files::measure_var(root),
         has_host_ca_certs: node_files::has_host_ca_certs(root),
         emulated_version: this_node.release.emulated_version,
         startup_file_digests: node_files::digest_startup_files(root),
@@ -226,12 +226,6 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
 pub fn has_deferred_pod_manifests(root: &SystemRoot, this_node: &ThisNode) -> bool {
     let manifests = static_pods::render_agent_manifests(&build_render_context(root, this_node));
     manifests.iter().any(|manifest| files::exists(&root.path(&manifest.path)))
-}
-
-/// Returns whether the machine has name servers to which CoreDNS can forward queries.
-pub fn has_name_servers(root: &SystemRoot) -> bool {
-    let text = files::read_optional(&root.path("/run/systemd/resolve/resolv.conf")).ok().flatten().unwrap_or_default();
-    String::from_utf8_lossy(&text).lines().any(|line| line.trim_start().starts_with("nameserver"))
 }
 
 #[cfg(test)]

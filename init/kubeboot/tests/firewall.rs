@@ -87,6 +87,7 @@ fn render_all_rules(settings: &Settings) -> String {
         cluster_id: "00112233445566778899aabbccddeeff",
         membership: None,
         mtu: 1500,
+        var_bytes: 20 << 30,
         has_host_ca_certs: true,
         startup_file_digests: Default::default(),
     };

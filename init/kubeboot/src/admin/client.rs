@@ -288,7 +288,7 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
 fn max_answer_length(request: &AdminRequest) -> u64 {
     match request {
         AdminRequest::Logs { .. } | AdminRequest::SupportBundle {} => MAX_STREAMED_ANSWER,
-        AdminRequest::Maintenance(MaintenanceRequest::Backup {}) => MAX_BACKUP_LENGTH,
+        AdminRequest::Maintenance(MaintenanceRequest::Backup { .. }) => MAX_BACKUP_LENGTH,
         _ => MAX_BUFFERED_ANSWER,
     }
 }

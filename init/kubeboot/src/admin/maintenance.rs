@@ -1,14 +1,13 @@
 //! Handles maintenance requests: drains, reboots, snapshots and backups here, upgrades in `upgrade.rs`.
 
-use std::io::Read as _;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use model::etcd::snapshots::SnapshotKind;
+use model::etcd::snapshots::{BackupVersions, SnapshotKind};
 use model::exit::Exit;
 use model::paths;
 use protocol::admin::key_line::AdminKeyLine;
-use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, ResetTarget};
+use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, RECIPIENT_KEY_TYPES, ResetTarget};
 use protocol::admin::{AbortError, KEEPALIVE_INTERVAL, RequestError};
 use serde_json::json;
 
@@ -144,7 +143,15 @@ fn dispatch_request(
         MaintenanceRequest::EtcdRestore { snapshot, discard_newer_data } => {
             restore_snapshot(root, &this_node, snapshot, *discard_newer_data, sink)
         }
-        MaintenanceRequest::Backup {} => send_backup(root, &this_node, admins, sink),
+        MaintenanceRequest::EtcdDelete { snapshot } => {
+            require_snapshot(root, snapshot)?;
+            run_with_keepalives(sink, || snapshots::delete_snapshot(root, snapshot))?;
+            Ok(write_json(sink, &snapshots::list_snapshots(root))?)
+        }
+        MaintenanceRequest::Backup { recipients, without_api } => {
+            let sender = caller.ssh_key.as_deref().and_then(AdminKeyLine::from_key);
+            send_backup(root, &this_node, if *without_api { sender.as_slice() } else { admins }, recipients, sink)
+        }
     }
 }
 
@@ -206,6 +213,13 @@ fn check_control_plane_may_stop(root: &SystemRoot, this_node: &ThisNode) -> Resu
     })
 }
 
+fn require_snapshot(root: &SystemRoot, name: &str) -> Result<(), MaintenanceError> {
+    match snapshots::list_snapshots(root).iter().any(|snapshot| snapshot.name == name) {
+        true => Ok(()),
+        false => Err(refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list")),
+    }
+}
+
 fn restore_snapshot(
     root: &SystemRoot,
     this_node: &ThisNode,
@@ -214,9 +228,7 @@ fn restore_snapshot(
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let _lock = lock_maintenance(root)?;
-    if !snapshots::list_snapshots(root).iter().any(|snapshot| snapshot.name == name) {
-        return Err(refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list"));
-    }
+    require_snapshot(root, name)?;
     // A step of a minor upgrade would wait for the lost quorum for ever, and no rollback ends it.
     let status = read_release_status(root)?;
     if !status.is_settled() && status.find_minor_upgrade().is_none_or(|minor| minor.requested.is_none()) {
@@ -254,19 +266,24 @@ fn send_backup(
     root: &SystemRoot,
     this_node: &ThisNode,
     admins: &[AdminKeyLine],
+    others: &[String],
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
-    let recipients: Vec<_> =
-        admins.iter().filter(|key| backup::RECIPIENT_KEY_TYPES.contains(&key.kind)).map(AdminKeyLine::text).collect();
+    let admins = admins.iter().filter(|key| RECIPIENT_KEY_TYPES.contains(&key.kind)).map(AdminKeyLine::text);
+    let recipients: Vec<_> = admins.chain(others.iter().cloned()).collect();
     if recipients.is_empty() {
-        return Err(refuse("no admin has a key of the type ssh-ed25519 or ssh-rsa", "add one: kubeboot admin add"));
+        let reason = "no known admin has a key of the type ssh-ed25519 or ssh-rsa";
+        return Err(refuse(reason, "name a key that can open the backup with --recipient."));
     }
-    let mut file = run_with_keepalives(sink, || backup::create_encrypted_backup(root, this_node, &recipients))?;
-    let mut buffer = vec![0; 256 << 10];
-    while let count @ 1.. = file.read(&mut buffer).context("can't read the backup")? {
-        sink.write_part(&buffer[..count])?;
-    }
-    Ok(Exit::Success.code())
+    let versions = BackupVersions {
+        release: this_node.release.effective_version().map_err(HostError::unexpected)?,
+        // A machine whose release can't be read needs its backup all the more.
+        components: requests::gather_facts(root, this_node, 0)
+            .map(|it| it.running.manifest.components)
+            .unwrap_or_default(),
+    };
+    let send = |part: &[u8]| sink.write_part(part).map_err(MaintenanceError::from);
+    backup::stream_backup(root, this_node, &versions, &recipients, send).map(|()| Exit::Success.code())
 }
 
 /// Limits how often a loop sends keepalives, each of which looks the admin up.

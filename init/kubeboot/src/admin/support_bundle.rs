@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::admin::inspection::run_inspection;
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
+use crate::api_client::paging::collect_items;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process};
 
@@ -25,6 +26,12 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of one file in the bundle, in bytes. Of a longer file, the end is kept, because it has the latest
 /// events.
 const MAX_FILE_SIZE: usize = 16 << 20;
+
+const NODE_FIELDS: &[&str] =
+    &["/metadata/name", "/metadata/labels", "/spec/taints", "/spec/podCIDRs", "/spec/unschedulable", "/status"];
+const POD_FIELDS: &[&str] =
+    &["/metadata/namespace", "/metadata/name", "/metadata/creationTimestamp", "/spec/nodeName", "/status"];
+const LEASE_FIELDS: &[&str] = &["/metadata/namespace", "/metadata/name", "/spec"];
 
 /// Records without secrets, and what the kernel reports about the machine.
 const INCLUDED_FILES: [&str; 19] = [
@@ -107,14 +114,22 @@ pub fn write_bundle(
         bundle.add_file(name, text)?;
     }
     let Some(cluster_api) = cluster_api else { return bundle.finish() };
-    for (name, path, summarize) in [
-        ("nodes.json", "/api/v1/nodes", summarize_nodes as fn(&Value) -> Value),
-        ("pods.json", "/api/v1/pods", summarize_pods),
-        ("leases.json", "/apis/coordination.k8s.io/v1/leases", summarize_leases),
+    for (name, path, fields) in [
+        ("nodes.json", "/api/v1/nodes", NODE_FIELDS),
+        ("pods.json", "/api/v1/pods", POD_FIELDS),
+        ("leases.json", "/apis/coordination.k8s.io/v1/leases", LEASE_FIELDS),
     ] {
-        let summary = cluster_api.get(path).map(|list| summarize(&list));
-        let summary = summary.unwrap_or_else(|reason| json!({"error": reason.to_string()}));
-        bundle.add_file(name, format!("{summary:#}\n").into_bytes())?;
+        // Text needs a fraction of the memory that parsed objects need.
+        let items = collect_items(
+            |path| cluster_api.get(path),
+            path,
+            |item| Some(format!("{:#}", select_fields(item, fields))),
+        );
+        let summary = match items {
+            Ok(items) => format!("[\n{}\n]\n", items.join(",\n")),
+            Err(reason) => format!("{:#}\n", json!({"error": reason.to_string()})),
+        };
+        bundle.add_file(name, summary.into_bytes())?;
     }
     bundle.finish()
 }
@@ -170,33 +185,9 @@ fn build_write_error(error: std::io::Error) -> AbortError {
     RequestError::new(Exit::Failure, "No support bundle was created", error, "report this as a bug.").into()
 }
 
-/// Reduces each item of a list to known fields, because users may put secrets into any other.
-fn select_fields(list: &Value, fields: &[&str]) -> Value {
-    let items = list.get("items").and_then(Value::as_array).cloned().unwrap_or_default();
-    let select = |item: &Value| {
-        let selected =
-            fields.iter().filter_map(|pointer| Some(((*pointer).to_owned(), item.pointer(pointer)?.clone())));
-        Value::Object(selected.collect())
-    };
-    items.iter().map(select).collect()
-}
-
-fn summarize_nodes(list: &Value) -> Value {
-    select_fields(
-        list,
-        &["/metadata/name", "/metadata/labels", "/spec/taints", "/spec/podCIDRs", "/spec/unschedulable", "/status"],
-    )
-}
-
-fn summarize_pods(list: &Value) -> Value {
-    select_fields(
-        list,
-        &["/metadata/namespace", "/metadata/name", "/metadata/creationTimestamp", "/spec/nodeName", "/status"],
-    )
-}
-
-fn summarize_leases(list: &Value) -> Value {
-    select_fields(list, &["/metadata/namespace", "/metadata/name", "/spec"])
+/// Reduces an object to known fields, because users may put secrets into any other.
+fn select_fields(item: &Value, fields: &[&str]) -> Value {
+    fields.iter().filter_map(|pointer| Some((*pointer, item.pointer(pointer)?.clone()))).collect()
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 use crate::upgrade::cluster::rollout::RolloutRequest;
 use crate::upgrade::cluster::store;
+use crate::upgrade::ended_pods::list_ended_pods;
 use crate::upgrade::requests;
 use crate::upgrade::requests::{OpenSource, Rollback};
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
@@ -158,10 +159,12 @@ fn gather_facts(root: &SystemRoot, this_node: &ThisNode, admin_time: UnixSeconds
     let api = this_node.api_client(root).ok();
     let object = api.as_ref().and_then(|api| api.get_optional(model::cluster_upgrade::object::PATH).ok());
     let object = object.map(|object| UpgradeObject::from_config_map(&object.unwrap_or_default()));
+    let ended = api.as_ref().filter(|_| object.is_some()).map(|api| list_ended_pods(api, Some(&this_node.node.name)));
     let api = api.filter(|_| object.is_some() && !this_node.is_control_plane());
     let control_planes = api.and_then(|api| store::list_nodes(&api, CONTROL_PLANE_LABEL).ok()).unwrap_or_default();
     Ok(UpgradeFacts {
         etcd_problem: problem.map(|error| error.to_string()),
+        ended_pods: ended.and_then(Result::ok).into_iter().flatten().map(|(_, pod)| pod).collect(),
         oldest_api_server: control_planes.iter().map(ClusterNode::find_effective_version).min().flatten(),
         cluster_upgrade: object.iter().flatten().find_map(|it| it.state.find_running_rollout()).map(Rollout::version),
         newer_cluster_state: object.and_then(Result::err).and_then(ReadError::into_newer),

@@ -3,13 +3,16 @@
 //!
 //! The agent has one loop in one thread, which runs the tasks of `schedule`. A task runs when `watches` reports a
 //! change of its objects, or when its interval has passed. A task that fails is retried with backoff. The mesh,
-//! discovery, the cluster's upgrade and the server for admins and joining machines have threads of their own.
+//! discovery, etcd's upkeep, the cluster's upgrade and the server for admins and joining machines have threads of their
+//! own.
 
 mod admin_server;
 pub mod balancer;
 mod clock_watch;
 mod cluster_upgrade;
 mod endpoints;
+mod etcd_upkeep;
+mod kubelet_restart;
 mod schedule;
 mod screen;
 mod startup;
@@ -19,7 +22,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clock_watch::ClockWatch;
+use clock_watch::{ClockStep, ClockWatch};
+use kubelet_restart::ReplacedCertificate;
+use model::certificates::{LeafCertificate, ValidityState};
 use model::cluster_upgrade::report::has_older_control_plane;
 use model::console_text::LastMessage;
 use model::exit::Exit;
@@ -31,7 +36,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::boot::health;
-use crate::cluster::reconcile;
+use crate::cluster::{dns, reconcile};
 use crate::discovery::service::DuplicateClusterWarning;
 use crate::machine::event_log::EventWriter;
 use crate::mesh::controller::MeshController;
@@ -94,6 +99,10 @@ struct Agent<'a> {
     api_silent_since: Option<Duration>,
     /// The printed result of the last such query.
     last_lookup_result: LastMessage,
+    /// The kubelet's previous client certificate, unless the kubelet has restarted since.
+    replaced_certificate: Option<ReplacedCertificate>,
+    /// The nodes between which a replica of CoreDNS was last asked to move.
+    tried_dns_move: Option<(String, serde_json::Value)>,
 }
 
 impl<'a> Agent<'a> {
@@ -112,6 +121,8 @@ impl<'a> Agent<'a> {
             discovery_warning: DuplicateClusterWarning::default(),
             api_silent_since: None,
             last_lookup_result: LastMessage::default(),
+            replaced_certificate: None,
+            tried_dns_move: None,
         })
     }
 
@@ -129,6 +140,9 @@ impl<'a> Agent<'a> {
         }
         let mut watch = ClockWatch::new(clock::unix_seconds(), clock::monotonic());
         self.await_etcd_vote(&mut watch, events)?;
+        if self.this_node.is_control_plane() {
+            etcd_upkeep::start_thread(self.root, &self.this_node).context("start a thread for etcd")?;
+        }
         let has_pod_cidr = self.await_api_server(&mut watch, events);
         self.await_node_ready(has_pod_cidr);
         systemd::notify_ready("the node's other services start");
@@ -151,8 +165,12 @@ impl<'a> Agent<'a> {
             {
                 events.emit(EventKind::Error { command: "agent".to_owned(), message });
             }
-            if watch.was_set(clock::unix_seconds(), clock::monotonic()) {
+            if let Some(step) = watch.find_step(clock::unix_seconds(), clock::monotonic()) {
                 self.schedule.trigger(schedule::CLOCK_DEPENDENT_TASKS);
+                // It renews a pod's token only when that is old, and one from the future never is.
+                if step == ClockStep::Back {
+                    restart_kubelet("the clock was set back, and pods need new tokens");
+                }
             }
             match self.run_due_tasks(events).map_err(|error| error.to_string()) {
                 Err(message) if logged_error.update(&message) => {
@@ -209,6 +227,11 @@ impl<'a> Agent<'a> {
                 }
                 Ok(true)
             }
+            AgentTask::DnsReplicas | AgentTask::NameServers if !self.runs_coredns() => Ok(true),
+            AgentTask::DnsReplicas => dns::spread_replicas(&self.api(), &mut self.tried_dns_move).map(|()| true),
+            AgentTask::NameServers => {
+                dns::follow_name_servers(self.root, &self.api(), &self.this_node.node.name).map(|()| true)
+            }
             AgentTask::NodeLabels => {
                 reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.settings)
                     .map_err(HostError::from)
@@ -230,6 +253,10 @@ impl<'a> Agent<'a> {
                 Ok(true)
             }
         }
+    }
+
+    fn runs_coredns(&self) -> bool {
+        self.this_node.settings.addons.iter().any(|addon| addon == addons::coredns::NAME)
     }
 
     /// While releases are mixed, only the oldest one applies its objects, so that they don't flap. Policies protect the
@@ -279,10 +306,11 @@ impl<'a> Agent<'a> {
 
     fn reconcile_add_ons(&mut self, events: &mut EventWriter) -> Result<bool, ApiError> {
         let start = clock::monotonic();
-        let has_name_servers = renewal::has_name_servers(self.root);
+        let has_name_servers = !dns::read_name_servers(self.root).is_empty();
         let inputs =
             addons::AddOnInputs { has_name_servers, node_count: reconcile::count_nodes_up_to_two(&self.api())? };
-        let desired = addons::build_addons(&self.this_node.settings, &inputs);
+        let mut desired = addons::build_addons(&self.this_node.settings, &inputs);
+        dns::keep_admins_changes(&self.api(), &mut desired)?;
         let changes = reconcile::apply_addons(&self.api(), &desired)?;
         self.node_count = inputs.node_count;
         for object in &changes.removed {
@@ -299,6 +327,7 @@ impl<'a> Agent<'a> {
     }
 
     fn renew_certificates(&mut self, events: &mut EventWriter) -> Result<bool, HostError> {
+        let (before, _) = renewal::list_certificates(self.root, &self.this_node);
         let renewed = renewal::renew_node_files(self.root, &self.this_node)?;
         for line in &renewed.messages {
             info!("{line}");
@@ -306,15 +335,35 @@ impl<'a> Agent<'a> {
         for event in renewed.admin_events {
             events.emit(event);
         }
-        if renewed.kubelet_client_renewed
-            && let Err(error) = systemd::restart_unit_if_running("kubelet.service")
-        {
-            warn!("the kubelet was not restarted: {error}. It checks its certificate every 5 minutes");
+        if renewed.kubelet_client_renewed {
+            let old = before.iter().find(|it| it.name == LeafCertificate::KubeletClient.name());
+            let validity = old.filter(|it| it.standing == Some(ValidityState::Due)).and_then(|it| it.validity);
+            // After two renewals in a row, the kubelet may still use the oldest certificate.
+            self.restart_kubelet_if_locked_out();
+            self.replaced_certificate = Some(ReplacedCertificate { validity, since: clock::monotonic() });
         }
+        self.restart_kubelet_if_locked_out();
         if !renewed.messages.is_empty() {
             // The agent's own client certificate may be among the renewed ones.
             self.api_client.set_api(Arc::new(self.this_node.api_client(self.root)?));
         }
         Ok(true)
+    }
+
+    fn restart_kubelet_if_locked_out(&mut self) {
+        if self
+            .replaced_certificate
+            .take_if(|old| old.needs_restart(clock::unix_seconds(), clock::monotonic()))
+            .is_some()
+        {
+            restart_kubelet("its previous certificate is not valid");
+        }
+    }
+}
+
+fn restart_kubelet(reason: &str) {
+    match systemd::restart_unit_if_running("kubelet.service") {
+        Ok(()) => info!("the kubelet restarts, because {reason}"),
+        Err(error) => warn!("the kubelet was not restarted, although {reason}: {error}"),
     }
 }

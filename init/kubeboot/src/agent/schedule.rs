@@ -9,8 +9,8 @@ use crate::sys::wait::Backoff;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// How often certificates are checked. Those with the shortest lifetime are due two days before they expire.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1800);
-/// How often the agent checks the status of the mesh.
-const MESH_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the agent checks what needs no request: the status of the mesh, and the name servers.
+const LOCAL_INTERVAL: Duration = Duration::from_secs(15);
 /// A task's backoff starts again after it has not run for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
@@ -20,6 +20,10 @@ pub enum AgentTask {
     AddOns,
     /// Starts `AddOns` if the cluster got or lost its second node, on which CoreDNS has a replica.
     NodeCount,
+    /// Moves a replica of CoreDNS if all run on one node.
+    DnsReplicas,
+    /// Replaces this node's CoreDNS if the machine has got other name servers.
+    NameServers,
     /// Restores the admission policies that limit what nodes may do, if somebody changed them.
     AdmissionPolicies,
     Enrolment,
@@ -52,14 +56,17 @@ const CONTROL_PLANE_TASKS: &[(AgentTask, Duration)] = &[
     (AgentTask::Renewals, RENEWAL_INTERVAL),
     (AgentTask::Endpoints, RESYNC_INTERVAL),
     (AgentTask::MeshRecords, RESYNC_INTERVAL),
-    (AgentTask::Mesh, MESH_INTERVAL),
+    (AgentTask::Mesh, LOCAL_INTERVAL),
     (AgentTask::NodeCount, RESYNC_INTERVAL),
+    (AgentTask::DnsReplicas, RESYNC_INTERVAL),
+    (AgentTask::NameServers, LOCAL_INTERVAL),
 ];
-/// The tasks of a worker. Only its kubelet changes objects of the cluster.
+/// The tasks of a worker. They change no objects of the cluster but its own pods.
 const WORKER_TASKS: &[(AgentTask, Duration)] = &[
     (AgentTask::Endpoints, RESYNC_INTERVAL),
     (AgentTask::Renewals, RENEWAL_INTERVAL),
-    (AgentTask::Mesh, MESH_INTERVAL),
+    (AgentTask::Mesh, LOCAL_INTERVAL),
+    (AgentTask::NameServers, LOCAL_INTERVAL),
 ];
 /// The tasks that run after the wall clock was set.
 pub const CLOCK_DEPENDENT_TASKS: &[AgentTask] =
@@ -151,10 +158,13 @@ mod tests {
     const START: Duration = Duration::from_secs(100);
 
     #[test]
-    fn worker_changes_no_objects_of_the_cluster() {
+    fn worker_has_only_tasks_about_itself() {
         let mut schedule = Schedule::new(false);
         schedule.trigger(CLOCK_DEPENDENT_TASKS);
-        assert_eq!(schedule.take_due_tasks(START), [AgentTask::Endpoints, AgentTask::Renewals, AgentTask::Mesh]);
+        assert_eq!(
+            schedule.take_due_tasks(START),
+            [AgentTask::Endpoints, AgentTask::Renewals, AgentTask::Mesh, AgentTask::NameServers]
+        );
     }
 
     #[test]
@@ -164,7 +174,7 @@ mod tests {
         (0..100).for_each(|_| schedule.trigger(&[AgentTask::ExpiredTokens]));
         assert_eq!(schedule.take_due_tasks(START), []);
         assert_eq!(schedule.take_due_tasks(START + 2 * MIN_RETRY_PAUSE), [AgentTask::ExpiredTokens]);
-        assert_eq!(schedule.next_run(), START + MESH_INTERVAL);
+        assert_eq!(schedule.next_run(), START + LOCAL_INTERVAL);
     }
 
     #[test]

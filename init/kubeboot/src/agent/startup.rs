@@ -145,7 +145,7 @@ impl Agent<'_> {
     /// sets the clock past their end, and then no server accepts this node.
     fn work_while_waiting(&mut self, watch: &mut ClockWatch, next_renewal: &mut Duration, events: &mut EventWriter) {
         systemd::notify_watchdog();
-        if watch.was_set(clock::unix_seconds(), clock::monotonic()) || clock::monotonic() >= *next_renewal {
+        if watch.find_step(clock::unix_seconds(), clock::monotonic()).is_some() || clock::monotonic() >= *next_renewal {
             *next_renewal = clock::monotonic() + FIRST_RENEWAL_DELAY;
             if let Err(error) = self.renew_certificates(events) {
                 warn!("{error}");

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it is an HTTP client")]
 
 pub mod config_maps;
+pub mod paging;
 pub mod watch;
 
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ use crate::sys::http;
 pub const FIELD_MANAGER: &str = "kubeboot";
 const JSON: &str = "application/json";
 /// Time limit for a whole request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for the TCP and TLS handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many unused connections stay open, and for how long. Each machine that joins needs one for a dozen requests. With
@@ -312,12 +313,20 @@ impl ApiClient {
         self.send_object(request, JSON, object)
     }
 
-    /// Like [`ApiClient::post`], with a shorter time limit for the whole request.
+    /// Sends POST without arguments, and returns the response unread. `timeout` includes the reading.
+    ///
+    /// # Errors
+    /// As [`ApiClient::post`].
+    pub fn post_for_stream(&self, path: &str, timeout: Duration) -> Result<Response, ApiError> {
+        self.expect_success(self.build_request(Method::POST, path).timeout(timeout).body("{}"))
+    }
+
+    /// Like [`ApiClient::post`], with another time limit for the whole request.
     ///
     /// # Errors
     /// As [`ApiClient::post`]. After a timeout it is unknown whether the object was created.
     pub fn post_with_timeout(&self, path: &str, object: &Value, timeout: Duration) -> Result<Value, ApiError> {
-        self.send_object(self.build_request(Method::POST, path).timeout(timeout.min(REQUEST_TIMEOUT)), JSON, object)
+        self.send_object(self.build_request(Method::POST, path).timeout(timeout), JSON, object)
     }
 
     /// Sends DELETE for an object, on the condition that it still has this resource version.

@@ -348,6 +348,7 @@ impl BootContext {
             cluster_id,
             membership: read_membership(root)?,
             mtu: self.mtu,
+            var_bytes: node_files::measure_var(root),
             has_host_ca_certs: node_files::has_host_ca_certs(root),
             emulated_version: release.and_then(|release| release.emulated_version),
             startup_file_digests: node_files::digest_startup_files(root),

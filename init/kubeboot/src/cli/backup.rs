@@ -4,19 +4,21 @@ use std::path::{Path, PathBuf};
 
 use model::exit::Exit;
 use model::token::compute_fingerprint;
-use protocol::admin::AdminRequest;
 use protocol::admin::known_clusters::format_fingerprint;
-use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::maintenance::{MaintenanceRequest, RECIPIENT_KEY_TYPES};
 use protocol::admin::objects::AdminListEntry;
+use protocol::admin::{AbortError, AdminRequest};
 use serde_json::json;
 
-use crate::admin::output::AnswerWriter;
+use crate::admin::output::{AnswerSink, AnswerWriter};
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};
-use crate::etcd::backup::RECIPIENT_KEY_TYPES;
 use crate::etcd::offline_backup::{lies_in_folder, write_offline_backup};
+
+const ONLY_SENDER: &str = "The list of admins can't be read, so the backup is for no other admin than you. Your key \
+    opens it if it is of the type ssh-ed25519 or ssh-rsa.\n";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
@@ -31,6 +33,9 @@ pub struct Args {
     /// The file to write or replace, with mode 0600; `-` is standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: PathBuf,
+    /// A further public key that can decrypt the backup: age1…, or an ssh key's line; may be given several times
+    #[arg(long = "recipient", value_name = "KEY", conflicts_with = "from_var")]
+    recipients: Vec<String>,
     /// Read the mounted /var of a control plane that is switched off, also one of an older kubeboot. This backup is
     /// not encrypted
     #[arg(long, value_name = "FOLDER")]
@@ -83,24 +88,53 @@ fn save_offline_backup(args: &Args, var: &Path, target: &Target) -> Result<Exit,
     Ok(Exit::Success)
 }
 
-fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
-    let request = AdminRequest::Maintenance(MaintenanceRequest::Backup {});
-    let connection = target.connect(RequestScope::Cluster)?;
-    if args.out.as_os_str() == "-" {
-        return connection.print_raw(&request);
+/// Notes whether a part of the backup has arrived.
+struct Download(AnswerWriter, bool);
+
+impl AnswerSink for Download {
+    fn write_part(&mut self, part: &[u8]) -> Result<(), AbortError> {
+        self.1 = true;
+        self.0.write_part(part)
     }
+
+    fn keep_alive(&mut self) -> Result<(), AbortError> {
+        self.0.keep_alive()
+    }
+}
+
+fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
+    let build_request = |without_api| {
+        AdminRequest::Maintenance(MaintenanceRequest::Backup { recipients: args.recipients.clone(), without_api })
+    };
+    let (request, is_stdout) = (build_request(false), args.out.as_os_str() == "-");
+    request.validate()?;
+    let connection = target.connect(RequestScope::Cluster)?;
     let write_error = |error: std::io::Error| {
         let reason = format!("{} can't be written: {error}", args.out.display());
         build_error(Exit::Failure, request.failure_summary(), reason, "give another file.")
     };
-    let mut file = AnswerWriter::create_file(&args.out).map_err(write_error)?;
-    let exit = connection.stream(&request, &mut file)?;
-    let admins: Vec<AdminListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::AdminList {})?;
-    file.commit().map_err(write_error)?;
+    let file = if is_stdout { Ok(AnswerWriter::stdout()) } else { AnswerWriter::create_file(&args.out) };
+    let mut download = Download(file.map_err(write_error)?, false);
+    let list_admins =
+        || target.connect(RequestScope::Cluster)?.call::<Vec<AdminListEntry>>(&AdminRequest::AdminList {});
+    let (exit, without_api) = match connection.stream(&request, &mut download) {
+        Err(error) if error.exit == Exit::Failure && !download.1 && list_admins().is_err() => {
+            (target.connect(RequestScope::Cluster)?.stream(&build_request(true), &mut download)?, true)
+        }
+        exit => (exit?, false),
+    };
+    download.0.commit().map_err(write_error)?;
+    if is_stdout {
+        eprint!("{}", if without_api { ONLY_SENDER } else { "" });
+        return Ok(exit);
+    }
+    let admins = if without_api { Vec::new() } else { list_admins()? };
     let (recipients, others): (Vec<_>, Vec<_>) =
         admins.iter().partition(|admin| RECIPIENT_KEY_TYPES.contains(&admin.kind.as_str()));
     let mut text = format!("{} is encrypted\n", args.out.display());
     text.extend(recipients.iter().map(|admin| format!("  for {} {}\n", admin.fingerprint, admin.comment)));
+    text.extend(args.recipients.iter().map(|key| format!("  for {key}\n")));
+    text.extend(without_api.then_some(ONLY_SENDER));
     text.extend(
         others
             .iter()
@@ -108,7 +142,10 @@ fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     );
     print_result(
         args.output,
-        &json!({"file": args.out.to_string_lossy(), "recipients": recipients, "left-out": others}),
+        &json!({
+            "file": args.out.to_string_lossy(), "recipients": recipients, "left-out": others,
+            "further-recipients": args.recipients, "without-api": without_api,
+        }),
         &text,
     )
     .map(|()| exit)

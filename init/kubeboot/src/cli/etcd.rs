@@ -1,4 +1,4 @@
-//! `kubeboot etcd`: takes, lists and restores the snapshots that a control plane keeps.
+//! `kubeboot etcd`: takes, lists, deletes and restores the snapshots that a control plane keeps.
 
 use model::cluster_records::objects::format_time;
 use model::console_text::table::render_table;
@@ -13,6 +13,7 @@ use crate::cli::output::{self, print_result};
 use crate::cli::target::Target;
 
 const AFTER_RESTORE: &str = "The machine reboots, and starts etcd from the snapshot as its only member.\n\
+    The data of now becomes a snapshot replaced-N: to undo this, restore that one.\n\
     Keep the other control planes switched off. Remove each with kubeboot node remove, reset it, and let it join again.";
 
 #[derive(Debug, clap::Args)]
@@ -31,9 +32,15 @@ enum EtcdCommand {
     /// Take a snapshot, also without a quorum. The control plane keeps the latest three
     #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 etcd snapshot")]
     Snapshot,
-    /// List the control plane's snapshots, with those that it took before upgrades
+    /// List the control plane's snapshots, with the scheduled ones and those from before upgrades and restores
     #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 etcd list")]
     List,
+    /// Delete a snapshot, to make room on the control plane's disk
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 etcd delete manual-4")]
+    Delete {
+        /// The name, as shown by kubeboot etcd list
+        snapshot: String,
+    },
     /// After etcd has lost its quorum or its data: reboot this control plane as the only member, with a snapshot's data
     #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 etcd restore manual-4\n\n\
         Changes after the snapshot are lost. Switch the other control planes off first: the command refuses if it finds\n\
@@ -55,6 +62,9 @@ pub fn run(args: &Args, target: &Target) -> Exit {
     let result = match &args.command {
         EtcdCommand::Snapshot => target.call(MaintenanceRequest::EtcdSnapshot {}).and_then(print_snapshots),
         EtcdCommand::List => target.call(MaintenanceRequest::EtcdList {}).and_then(print_snapshots),
+        EtcdCommand::Delete { snapshot } => {
+            target.call(MaintenanceRequest::EtcdDelete { snapshot: snapshot.clone() }).and_then(print_snapshots)
+        }
         EtcdCommand::Restore { snapshot, discard_newer_data } => target
             .call(MaintenanceRequest::EtcdRestore {
                 snapshot: snapshot.clone(),

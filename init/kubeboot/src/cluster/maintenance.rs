@@ -1,23 +1,34 @@
 //! Drains this node, stops its machine, and uncordons it afterwards. A node may do all of that with its own credential.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
+use model::health::takes_pods;
 use model::paths;
 use protocol::admin::AbortError;
 use serde_json::{Value, json};
 
+use crate::api_client::paging::visit_items;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
-use crate::cluster::reconcile;
 use crate::node::ThisNode;
 use crate::release::staging::lock_maintenance;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process};
 
-/// Returns whether pods have another node to move to.
+/// Returns whether pods have another node to move to. A node that is down or cordoned takes none.
 pub fn has_other_nodes(root: &SystemRoot, this_node: &ThisNode) -> Result<bool, HostError> {
-    Ok(!this_node.is_control_plane() || reconcile::count_nodes_up_to_two(&this_node.api_client(root)?)? > 1)
+    let api = this_node.api_client(root)?;
+    let found = visit_items(
+        |path| api.get(path),
+        "/api/v1/nodes",
+        |node| {
+            let is_other = node["metadata"]["name"] != this_node.node.name;
+            if is_other && takes_pods(node) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        },
+    );
+    Ok(found?.is_break())
 }
 
 /// Cordons this node and evicts its pods, within their disruption budgets. The caller holds [`lock_maintenance`];

@@ -1,5 +1,5 @@
 //! A backup is a tar archive with a snapshot of etcd, the cluster's keys and its shared settings. It leaves the machine
-//! only encrypted by age, for the ssh keys of the admins.
+//! only encrypted by age, and is never stored on it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,70 +8,95 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::process::{ChildStdin, Command, Stdio};
 
-use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
+use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, BACKUP_VERSIONS, BackupVersions, list_backup_files};
 use model::paths;
 use model::plan::record::NodeIdentity;
 use model::settings::shared::{self, SharedSettings};
+use protocol::admin::ADMIN_REQUEST_TIMEOUT;
 use zeroize::Zeroizing;
 
+use crate::etcd::snapshot_stream::SnapshotStream;
 use crate::etcd::snapshots::WorkFolder;
-use crate::node::ThisNode;
+use crate::node::{ThisNode, read_active_release};
 use crate::sys::error::{Context, HostError};
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
 
-/// The types of admin keys that age can encrypt for.
-pub const RECIPIENT_KEY_TYPES: [&str; 2] = ["ssh-ed25519", "ssh-rsa"];
 pub(super) const MAX_SMALL_FILE_LENGTH: u64 = 64 << 10;
 const MAX_ENTRIES: usize = 256;
 /// etcd does not recommend a larger database.
 pub const MAX_BACKUP_LENGTH: u64 = 8 << 30;
 
-/// Creates an encrypted backup. Returns its file, which has no name and disappears when it is closed.
-pub fn create_encrypted_backup(
+/// The most bytes in a part of an encrypted backup.
+const PART_LENGTH: u64 = 256 << 10;
+
+/// Passes an encrypted backup to `send`, part by part. After an error, the parts so far are no backup.
+pub fn stream_backup<E: From<HostError>>(
     root: &SystemRoot,
     this_node: &ThisNode,
+    versions: &BackupVersions,
     recipients: &[String],
-) -> Result<File, HostError> {
-    let work = WorkFolder::create(root)?;
-    let (snapshot, encrypted) = (work.save_snapshot(root, &this_node.node)?, work.path.join("backup"));
-    let age = format!("{}/bin/age", paths::RELEASE_MOUNT);
-    encrypt_file(&age, recipients, &encrypted, |input| write_archive(root, this_node, &snapshot, input))?;
-    Ok(File::open(encrypted)?)
+    send: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    // A defragmentation would stop the member until the transfer has ended, so it respects this lock.
+    let lock = File::open(root.path(paths::ETCD_DATA)).context(paths::ETCD_DATA)?;
+    lock.lock_shared().context(paths::ETCD_DATA)?;
+    let snapshot = SnapshotStream::open(root, &this_node.node, ADMIN_REQUEST_TIMEOUT)?;
+    let age = root.path(paths::RELEASE_MOUNT).join("bin/age");
+    encrypt_stream(&age, recipients, |input| write_archive(root, this_node, versions, snapshot, input), send)
 }
 
-/// Has the program `age` encrypt what `write` writes, for these lines of `authorized_keys`.
-pub(crate) fn encrypt_file(
-    age: &str,
+/// Has the program `age` encrypt what `write` writes, for age's own public keys or lines of `authorized_keys`.
+pub(crate) fn encrypt_stream<E: From<HostError>>(
+    age: &Path,
     recipients: &[String],
-    encrypted: &Path,
-    write: impl FnOnce(ChildStdin) -> Result<(), HostError>,
-) -> Result<(), HostError> {
+    write: impl FnOnce(ChildStdin) -> Result<(), HostError> + Send,
+    mut send: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<(), E> {
     let mut age = Command::new(age);
-    age.args(recipients.iter().map(|key| format!("--recipient={key}"))).arg("--output").arg(encrypted);
-    let mut age = age.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().context("can't start age")?;
-    let written = write(age.stdin.take().expect("standard input is piped"));
-    let output = age.wait_with_output()?;
-    if !output.status.success() {
-        return Err(HostError::unexpected(String::from_utf8_lossy(&output.stderr).trim()).context("age failed"));
+    age.args(recipients.iter().map(|key| format!("--recipient={key}")));
+    age.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut age = age.spawn().context("can't start age")?;
+    let (input, mut output) = age.stdin.take().zip(age.stdout.take()).expect("both are piped");
+    let (sent, written) = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| write(input));
+        let mut forward = || -> Result<(), E> {
+            let mut part = Vec::new();
+            while output.by_ref().take(PART_LENGTH).read_to_end(&mut part).context("can't read from age")? > 0 {
+                send(&part)?;
+                part.clear();
+            }
+            Ok(())
+        };
+        // Without a reader, age and the writer would wait for ever.
+        let sent = forward().inspect_err(|_| _ = age.kill());
+        (sent, writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    });
+    let result = age.wait_with_output().map_err(HostError::from)?;
+    sent?;
+    if !result.status.success() {
+        return Err(HostError::unexpected(String::from_utf8_lossy(&result.stderr).trim()).context("age failed").into());
     }
-    written
+    Ok(written?)
 }
 
 fn write_archive(
     root: &SystemRoot,
     this_node: &ThisNode,
-    snapshot: &Path,
+    versions: &BackupVersions,
+    snapshot: SnapshotStream,
     output: impl Write,
 ) -> Result<(), HostError> {
     let mut archive = tar::Builder::new(output);
     archive.sparse(false);
-    let settings = shared::render_toml(&this_node.settings);
-    append_entry(&mut archive, BACKUP_SETTINGS, settings.len() as u64, settings.as_bytes())?;
+    let (versions, settings) = (serde_json::to_string_pretty(versions)?, shared::render_toml(&this_node.settings));
+    for (name, text) in [(BACKUP_VERSIONS, versions), (BACKUP_SETTINGS, settings)] {
+        append_entry(&mut archive, name, text.len() as u64, text.as_bytes())?;
+    }
     for (path, _) in list_backup_files() {
         archive.append_path_with_name(root.path(path), &path[1..]).context(path)?;
     }
-    archive.append_path_with_name(snapshot, BACKUP_SNAPSHOT)?;
+    append_entry(&mut archive, BACKUP_SNAPSHOT, snapshot.length, snapshot)?;
     Ok(archive.finish()?)
 }
 
@@ -93,13 +118,18 @@ pub fn restore_backup(root: &SystemRoot, node: &NodeIdentity, backup: impl Read)
     let work = WorkFolder::create(root)?;
     let snapshot = work.path.join(BACKUP_SNAPSHOT);
     let unpacked = unpack_backup(backup, &snapshot)?;
-    work.restore_snapshot(root, node, &snapshot)?;
+    if let Some(versions) = &unpacked.versions {
+        let running = read_active_release(root)?.effective_version().map_err(HostError::unexpected)?;
+        versions.check_release(running).map_err(HostError::unexpected)?;
+    }
+    work.keep_restored_data(root, &work.build_restored_data(root, node, &snapshot, true)?)?;
     unpacked.write_keys(root).map(|()| unpacked.settings)
 }
 
 /// All of a backup but its snapshot.
 pub struct UnpackedBackup {
     pub settings: SharedSettings,
+    pub versions: Option<BackupVersions>,
     /// The path, the mode and the contents of each file.
     keys: Vec<(&'static str, u32, Zeroizing<Vec<u8>>)>,
 }
@@ -135,7 +165,8 @@ pub fn unpack_backup(mut backup: impl Read, snapshot: &Path) -> Result<UnpackedB
     let settings =
         shared::parse_toml(&String::from_utf8_lossy(find(BACKUP_SETTINGS)?)).map_err(HostError::unexpected)?;
     let keys = list_backup_files().into_iter().map(|(path, mode)| Ok((path, mode, find(&path[1..])?.clone())));
-    Ok(UnpackedBackup { settings, keys: keys.collect::<Result<_, HostError>>()? })
+    let versions = contents.get(BACKUP_VERSIONS).map(|bytes| serde_json::from_slice(bytes).context(BACKUP_VERSIONS));
+    Ok(UnpackedBackup { settings, versions: versions.transpose()?, keys: keys.collect::<Result<_, HostError>>()? })
 }
 
 /// Writes files, each given by its path, its mode and its contents, and creates their folders.

@@ -6,9 +6,12 @@ pub mod backup;
 mod data_directory;
 mod joining;
 pub mod offline_backup;
+mod snapshot_stream;
 pub mod snapshots;
+pub mod upkeep;
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 pub use data_directory::make_renames_durable;
 pub use joining::{ControlPlanes, EtcdJoinError, join_as_learner};
@@ -23,7 +26,7 @@ use model::plan::record::{ApiEndpoints, NodeIdentity};
 use serde_json::Value;
 use tracing::info;
 
-use crate::api_client::{ApiClient, ApiError};
+use crate::api_client::{ApiClient, ApiError, REQUEST_TIMEOUT};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -79,8 +82,12 @@ impl EtcdClient {
         Ok(EtcdClient { api })
     }
 
-    fn send_request(&self, (path, body): EtcdRequest) -> Result<Value, HostError> {
-        self.api.post(path, &body).map_err(|error| match error {
+    fn send_request(&self, request: EtcdRequest) -> Result<Value, HostError> {
+        self.send_request_within(request, REQUEST_TIMEOUT)
+    }
+
+    fn send_request_within(&self, (path, body): EtcdRequest, timeout: Duration) -> Result<Value, HostError> {
+        self.api.post_with_timeout(path, &body, timeout).map_err(|error| match error {
             ApiError::ErrorResponse { message, .. } => HostError::unexpected(message),
             ApiError::Unreachable { reason, .. } => {
                 HostError::from(reason).context(format!("no etcd member answers at {}", self.api.server()))

@@ -1,34 +1,47 @@
-//! Takes snapshots of etcd, and restores them, with etcd's own tools.
+//! Takes, deletes and restores the snapshots of etcd that a control plane keeps.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use model::certificates::{CertificateAuthority, LeafCertificate};
-use model::etcd::snapshots::{Snapshot, SnapshotKind, parse_snapshot_number, plan_snapshot};
+use model::etcd::snapshots::{Snapshot, SnapshotKind, choose_revision_bump, parse_snapshot_number, plan_snapshot};
 use model::hex::encode_hex;
 use model::kubernetes::select_loopback_address;
 use model::paths;
 use model::plan::record::NodeIdentity;
 use model::preflight::format_size;
 use nix::fcntl::Flock;
+use serde_json::Value;
+use tracing::warn;
 
-use crate::etcd::{format_client_url, format_peer_url};
+use crate::etcd::snapshot_stream::SnapshotStream;
+use crate::etcd::{EtcdClient, format_client_url, format_peer_url};
 use crate::machine::disk::measure_disk_space;
+use crate::release::slot_table;
 use crate::sys::error::{Context, HostError};
-use crate::sys::files::flush::flush_file_system;
+use crate::sys::files::flush::{flush_file, flush_file_system};
 use crate::sys::root::SystemRoot;
-use crate::sys::tcp::check_port;
-use crate::sys::{files, process, random};
+use crate::sys::{clock, files, process, random};
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(600);
-/// The data that the latest restore has replaced. It stays until the next restore.
+/// A file beside restored data that is from before the finish of a minor upgrade. The data that it replaces becomes no
+/// snapshot: the earlier release must never run on it, and after another finish its number would say that it may.
+const EARLIER_MINOR_MARKER: &str = "earlier-minor";
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The bytes that an upgrade's file may need.
+const RELEASE_ROOM: u64 = 512 << 20;
+/// The data that the latest restore has replaced. It stays until the next restore, or until its snapshot is deleted.
 const REPLACED_MEMBER: &str = "/var/lib/kubeboot/replaced-etcd";
 
 /// Lists the snapshots, oldest first.
 pub fn list_snapshots(root: &SystemRoot) -> Vec<Snapshot> {
+    list_snapshot_files(root).into_iter().filter(|snapshot| snapshot.bytes > 0).collect()
+}
+
+/// Lists the snapshots together with the empty files of deleted ones.
+pub fn list_snapshot_files(root: &SystemRoot) -> Vec<Snapshot> {
     let describe = |path: PathBuf| {
         let name = path.file_name()?.to_str().filter(|name| parse_snapshot_number(name).is_some())?.to_owned();
         let metadata = path.metadata().ok()?;
@@ -57,10 +70,8 @@ impl WorkFolder {
         let create = || -> io::Result<Self> {
             files::create_directory(&folder, 0o700)?;
             files::sync_parent(&folder)?;
-            let work = WorkFolder {
-                _lock: files::lock_directory(&folder, Duration::from_secs(60))?,
-                path: folder.join("unfinished"),
-            };
+            let work =
+                WorkFolder { _lock: files::lock_directory(&folder, LOCK_TIMEOUT)?, path: folder.join("unfinished") };
             remove_folder(&work.path)?;
             files::create_directory(&work.path, 0o700).map(|()| work)
         };
@@ -68,35 +79,33 @@ impl WorkFolder {
     }
 
     /// Saves a snapshot of this machine's member, which needs no quorum. Returns the file.
-    pub(super) fn save_snapshot(&self, root: &SystemRoot, node: &NodeIdentity) -> Result<PathBuf, HostError> {
+    fn save_snapshot(&self, root: &SystemRoot, node: &NodeIdentity) -> Result<PathBuf, HostError> {
         let (needed, spare) = (measure_database(root), measure_disk_space(root)?.spare());
         if needed > spare {
             let (needed, spare) = (format_size(needed), format_size(spare));
-            return Err(HostError::unexpected(format!("a snapshot needs {needed}, and /var can spare {spare}")));
+            return Err(HostError::unexpected(format!("a snapshot needs {needed}, and /var can spare {spare}"))
+                .advise("kubeboot etcd delete makes room, and kubeboot backup needs none"));
         }
-        let address = select_loopback_address(node.address);
-        // etcdctl would wait for a member that does not run.
-        check_port((address, model::etcd::CLIENT_PORT).into())
-            .map_err(HostError::unexpected)
-            .context("etcd does not run")?;
-        let (credential, file) = (LeafCertificate::EtcdHealthcheckClient.files().paths(), self.path.join("snapshot"));
-        let flags = [
-            format!("--endpoints={}", format_client_url(address)),
-            format!("--cacert={}", CertificateAuthority::Etcd.certificate_path()),
-            format!("--key={}", credential[0]),
-            format!("--cert={}", credential[1]),
-            "--dial-timeout=30s".to_owned(),
-        ];
-        run_snapshot_command(root, "etcdctl", "save", &file, &flags).map(|()| file)
+        let (mut stream, path) = (SnapshotStream::open(root, node, TOOL_TIMEOUT)?, self.path.join("snapshot"));
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        io::copy(&mut stream, &mut file)?;
+        Ok(flush_file(&file).map(|()| path)?)
     }
 
-    /// Builds the data of a cluster whose only member is this node, for [`install_restored_data`].
-    pub(super) fn restore_snapshot(
+    /// Builds the data of a cluster whose only member is this node, and returns its folder.
+    pub(super) fn build_restored_data(
         &self,
         root: &SystemRoot,
         node: &NodeIdentity,
         file: &Path,
-    ) -> Result<(), HostError> {
+        has_digest: bool,
+    ) -> Result<PathBuf, HostError> {
+        let status: Value =
+            serde_json::from_str(&run_etcdutl(root, "status", file, &["--write-out=json".to_owned()])?)?;
+        let running = EtcdClient::new(root, &format_client_url(select_loopback_address(node.address)))
+            .and_then(|client| client.read_status())
+            .map_or(0, |status| status.revision);
+        let revision = status["revision"].as_u64().unwrap_or_default();
         let (data, url) = (self.path.join("data"), format_peer_url(node.address));
         let flags = [
             format!("--data-dir={}", data.display()),
@@ -106,15 +115,15 @@ impl WorkFolder {
             // A former member that returns must not take this one for its peer.
             format!("--initial-cluster-token={}", encode_hex(&random::generate_bytes::<16>())),
             // Clients have seen later revisions than the snapshot's. This makes all of them list again.
-            "--bump-revision=1000000000".to_owned(),
+            format!("--bump-revision={}", choose_revision_bump(revision, running, clock::unix_seconds())),
             "--mark-compacted".to_owned(),
+            format!("--skip-hash-check={}", !has_digest),
         ];
-        run_snapshot_command(root, "etcdutl", "restore", file, &flags)?;
-        self.keep_restored_data(root, &data)
+        run_etcdutl(root, "restore", file, &flags).map(|_| data)
     }
 
     /// Moves the data that etcdutl has written to where the next boot finds it.
-    fn keep_restored_data(&self, root: &SystemRoot, data: &Path) -> Result<(), HostError> {
+    pub(super) fn keep_restored_data(&self, root: &SystemRoot, data: &Path) -> Result<(), HostError> {
         flush_file_system(&File::open(data)?)?;
         let target = root.path(paths::RESTORED_ETCD_DATA);
         // An earlier result leaves in one step: the next boot would take half of one for a whole.
@@ -133,17 +142,65 @@ impl Drop for WorkFolder {
 
 /// Takes a snapshot, and then deletes the oldest ones of its kind. Returns its name.
 pub fn take_snapshot(root: &SystemRoot, node: &NodeIdentity, kind: SnapshotKind) -> Result<String, HostError> {
-    let (work, folder) = (WorkFolder::create(root)?, root.path(paths::ETCD_SNAPSHOTS));
-    let existing = list_snapshots(root);
+    let work = WorkFolder::create(root)?;
+    let file = work.save_snapshot(root, node)?;
+    add_snapshot(root, kind, |target| rename_durably(&file, target)).context(paths::ETCD_SNAPSHOTS)
+}
+
+/// Takes a scheduled snapshot. The older ones give way first, until an upgrade's snapshot and release fit beside it.
+pub fn take_scheduled_snapshot(root: &SystemRoot, node: &NodeIdentity) -> Result<String, HostError> {
+    let (mut scheduled, wanted) = (list_snapshots(root), 2 * measure_database(root) + RELEASE_ROOM);
+    scheduled.retain(|snapshot| SnapshotKind::Scheduled.matches(&snapshot.name));
+    // The latest one stays until there is another.
+    scheduled.pop();
+    for snapshot in scheduled {
+        if measure_disk_space(root)?.spare() < wanted {
+            delete_snapshot(root, &snapshot.name)?;
+        }
+    }
+    take_snapshot(root, node, SnapshotKind::Scheduled)
+}
+
+/// Lets `place` put a file under the next name, and then deletes the oldest snapshots of its kind.
+fn add_snapshot(
+    root: &SystemRoot,
+    kind: SnapshotKind,
+    place: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<String> {
+    let (existing, folder) = (list_snapshot_files(root), root.path(paths::ETCD_SNAPSHOTS));
     let (name, outdated) = plan_snapshot(&existing, kind);
-    rename_durably(&work.save_snapshot(root, node)?, &folder.join(&name)).context(paths::ETCD_SNAPSHOTS)?;
+    place(&folder.join(&name))?;
     outdated.iter().try_for_each(|snapshot| files::remove_file(&folder.join(&snapshot.name)))?;
     Ok(name)
 }
 
+/// Deletes a snapshot. It needs no free space.
+pub fn delete_snapshot(root: &SystemRoot, name: &str) -> Result<(), HostError> {
+    let folder = root.path(paths::ETCD_SNAPSHOTS);
+    let delete = || {
+        let _lock = files::lock_directory(&folder, LOCK_TIMEOUT)?;
+        let file = File::options().write(true).open(folder.join(name))?;
+        if file.metadata()?.nlink() > 1 {
+            remove_folder(&root.path(REPLACED_MEMBER))?;
+        }
+        // Only etcd's own database could be another name of the file, and only while a restore is half installed.
+        if file.metadata()?.nlink() > 1 {
+            return Err(io::Error::other("etcd still uses this file"));
+        }
+        file.set_len(0).and_then(|()| flush_file(&file))
+    };
+    delete().context(format!("delete the snapshot {name}"))
+}
+
 /// Verifies a snapshot, and prepares the data with which etcd starts at the next boot.
 pub fn prepare_restore(root: &SystemRoot, node: &NodeIdentity, name: &str) -> Result<(), HostError> {
-    WorkFolder::create(root)?.restore_snapshot(root, node, &root.path(paths::ETCD_SNAPSHOTS).join(name))
+    let (work, file) = (WorkFolder::create(root)?, root.path(paths::ETCD_SNAPSHOTS).join(name));
+    let data = work.build_restored_data(root, node, &file, !SnapshotKind::Replaced.matches(name))?;
+    let finish = slot_table::read_slots(root).ok().and_then(|slots| slots.before_finish);
+    if finish.zip(parse_snapshot_number(name)).is_some_and(|(finish, number)| number <= finish.last_snapshot) {
+        File::create(data.join("member").join(EARLIER_MINOR_MARKER))?;
+    }
+    work.keep_restored_data(root, &data)
 }
 
 /// At a boot, before etcd starts: replaces its data with restored data, if there is any. Returns whether there was.
@@ -155,27 +212,38 @@ pub fn install_restored_data(root: &SystemRoot) -> io::Result<bool> {
     }
     files::write_atomic(&root.path(paths::RESTORE_MARKER), b"", 0o600)?;
     if files::exists(&member) {
+        if !files::exists(&restored.join(EARLIER_MINOR_MARKER))
+            && let Err(error) = keep_replaced_database(root)
+        {
+            warn!("the data that the restore replaces is no snapshot, and stays only in {REPLACED_MEMBER}: {error}");
+        }
         remove_folder(&replaced)?;
         rename_durably(&member, &replaced)?;
     }
     rename_durably(&restored, &member).map(|()| true)
 }
 
-fn run_snapshot_command(
-    root: &SystemRoot,
-    tool: &str,
-    verb: &str,
-    file: &Path,
-    flags: &[String],
-) -> Result<(), HostError> {
+/// Lists etcd's database as a snapshot, by which the restore can be undone. A hard link needs no space.
+fn keep_replaced_database(root: &SystemRoot) -> io::Result<()> {
+    let (database, folder) = (root.path(paths::ETCD_DATABASE), root.path(paths::ETCD_SNAPSHOTS));
+    // A power cut may have ended the previous boot after the link.
+    if database.metadata()?.nlink() > 1 {
+        return Ok(());
+    }
+    files::create_directory(&folder, 0o700).and_then(|()| files::sync_parent(&folder))?;
+    let link = |target: &Path| std::fs::hard_link(&database, target).and_then(|()| files::sync_parent(target));
+    add_snapshot(root, SnapshotKind::Replaced, link).map(drop)
+}
+
+fn run_etcdutl(root: &SystemRoot, verb: &str, file: &Path, flags: &[String]) -> Result<String, HostError> {
     let file = file.to_string_lossy();
     let arguments: Vec<&str> = ["snapshot", verb, &file].into_iter().chain(flags.iter().map(String::as_str)).collect();
-    let program = root.path(paths::RELEASE_MOUNT).join("bin").join(tool);
+    let program = root.path(paths::RELEASE_MOUNT).join("bin/etcdutl");
     let output = process::capture_output(&program.to_string_lossy(), &arguments, TOOL_TIMEOUT)?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(output.stdout),
         // The lines before the last one are a log.
-        false => Err(HostError::unexpected(output.stderr.lines().last().unwrap_or("it failed")).context(tool)),
+        false => Err(HostError::unexpected(output.stderr.lines().last().unwrap_or("it failed")).context("etcdutl")),
     }
 }
 
@@ -230,6 +298,31 @@ mod tests {
             let is_unfinished = !cut.action_done && matches!(left.as_deref(), None | Some("earlier"));
             assert!(left.as_deref() == Some("restored") || is_unfinished, "{}: {left:?}", cut.description);
         }
+    }
+
+    #[test]
+    fn replaced_database_is_a_snapshot_after_any_power_cut_until_it_is_deleted() {
+        let (_folder, root) = create_test_machine();
+        write_member(&root.path(paths::ETCD_DATABASE_FOLDER), "replaced");
+        write_member(&root.path(paths::RESTORED_ETCD_DATA), "restored");
+        let cuts = record_power_cuts(&root.path("/var"), || assert!(install_restored_data(&root).unwrap()));
+        delete_snapshot(&root, "replaced-1").unwrap();
+        assert!(list_snapshots(&root).is_empty() && !files::exists(&root.path(REPLACED_MEMBER)));
+        for cut in cuts {
+            cut.apply(&root.path("/var"));
+            install_restored_data(&root).unwrap();
+            let kept = std::fs::read_to_string(root.path(paths::ETCD_SNAPSHOTS).join("replaced-1"));
+            assert_eq!(kept.ok().as_deref(), Some("replaced"), "{}", cut.description);
+        }
+    }
+
+    #[test]
+    fn data_of_a_later_minor_version_becomes_no_snapshot() {
+        let (_folder, root) = create_test_machine();
+        write_member(&root.path(paths::ETCD_DATABASE_FOLDER), "replaced");
+        write_member(&root.path(paths::RESTORED_ETCD_DATA), "restored");
+        std::fs::write(root.path(paths::RESTORED_ETCD_DATA).join(EARLIER_MINOR_MARKER), "").unwrap();
+        assert!(install_restored_data(&root).unwrap() && list_snapshots(&root).is_empty());
     }
 
     #[test]

@@ -108,6 +108,11 @@ pub fn digest_startup_files(root: &SystemRoot) -> BTreeMap<&'static str, String>
     static_pods::POD_NAMES.into_iter().map(digest).collect()
 }
 
+/// Returns the size of `/var` in bytes, or 0 before kubeboot's folder exists there.
+pub fn measure_var(root: &SystemRoot) -> u64 {
+    crate::machine::disk::measure_disk_space(root).map_or(0, |disk| disk.total)
+}
+
 /// Returns whether the machine has a directory with trusted CA certificates for programs.
 pub fn has_host_ca_certs(root: &SystemRoot) -> bool {
     root.path("/etc/ssl/certs").is_dir()

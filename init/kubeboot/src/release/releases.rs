@@ -73,7 +73,12 @@ pub fn load_release_keys(root: &SystemRoot) -> Result<ReleaseKeys, HostError> {
 pub fn read_running_os_image(root: &SystemRoot) -> Result<RunningOsImage, HostError> {
     // systemd's Boot Loader Interface.
     let variable = root.path("/sys/firmware/efi/efivars/LoaderEntrySelected-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f");
-    Ok(RunningOsImage { info: read_os_image_info(root)?, has_boot_loader: files::exists(&variable) })
+    let root_hash =
+        OsImageInfo::parse_root_hash(&std::fs::read_to_string(root.path("/proc/cmdline")).unwrap_or_default());
+    Ok(RunningOsImage {
+        info: OsImageInfo { root_hash, ..read_os_image_info(root)? },
+        has_boot_loader: files::exists(&variable),
+    })
 }
 
 /// Returns the interface level of the OS image.

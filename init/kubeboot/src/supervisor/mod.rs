@@ -69,6 +69,10 @@ struct Supervisor {
     cut_off_release: Option<Digest>,
     /// Whether the swap keeps the release and changes the step of its minor upgrade.
     is_minor_step: bool,
+    /// How long the last live return to the committed release took.
+    swap_back: Duration,
+    /// How often in a row a repeated trial has waited in vain for the node's earlier health.
+    vain_waits: u32,
 }
 
 impl Supervisor {
@@ -84,6 +88,8 @@ impl Supervisor {
             canary: None,
             cut_off_release: None,
             is_minor_step: false,
+            swap_back: Duration::ZERO,
+            vain_waits: 0,
         })
     }
 

@@ -50,7 +50,9 @@ impl Supervisor {
                 }
                 Ok((mount_point, release)) => {
                     self.switch_link(slots, &release, &mount_point, reason)?;
+                    let start = self.system.now();
                     self.restart_services()?;
+                    self.swap_back = self.system.now() - start;
                     // A suspect's verdict needs a closer look, which is the next task.
                     if slots.find_upgrade().is_none() && !self.progress.is_swapping {
                         self.progress.recovery_problem =

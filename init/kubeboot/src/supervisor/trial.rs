@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use model::health::{self};
 use model::slots::{ActiveRelease, ReleaseLocation, Slot, SlotContent, SlotEvent, SlotState, Slots, StagedFileState};
-use model::upgrade::checks::find_failures;
+use model::upgrade::checks::{find_failures, find_missing_witness, is_workload_check};
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome};
@@ -26,6 +26,8 @@ use crate::upgrade::requests::Rollback;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a check must fail before a trial to count as broken before.
 const BASELINE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A repeated trial is cancelled after this many timeouts, because it holds the lease and blocks reboots and restores.
+const MAX_VAIN_WAITS: u32 = 5;
 
 pub(super) const LEASE_LOST: &str = "this node no longer holds the cluster's upgrade lease";
 
@@ -44,7 +46,18 @@ impl Supervisor {
         if !self.may_take_turn(&observer.this_node, content).context(&waits)? {
             return self.record_event(release, SlotEvent::Cancel, LEASE_LOST).map(drop);
         }
-        let passes = self.observe_baseline(&mut observer, content, content.baseline.as_ref()).context(&waits)?;
+        let mut passes = match self.observe_baseline(&mut observer, content, content.baseline.as_ref()) {
+            Err(error) if self.vain_waits >= MAX_VAIN_WAITS => {
+                self.vain_waits = 0;
+                return self.record_event(release, SlotEvent::Cancel, &error.to_string()).map(drop);
+            }
+            passes => passes.context(&waits)?,
+        };
+        self.vain_waits = 0;
+        // A workload that the first trial left out may be in a crash loop.
+        if let Some(first) = &content.baseline {
+            passes.iter_mut().for_each(|(check, pass)| *pass &= !is_workload_check(check) || first.contains(check));
+        }
         let lock = staging::lock_maintenance(&self.root).context(&waits)?;
         if !self.is_unchanged(content) || maintenance::is_shutting_down(&self.root) {
             return Ok(());
@@ -96,6 +109,7 @@ impl Supervisor {
             Some(disturbance) => Err(HostError::unexpected(disturbance)),
         };
         check_surroundings(self.system.find_disturbance(observer))?;
+        observer.distrusts_crashing_pods = earlier.is_none();
         self.announce("observing which health checks pass before the swap");
         let (start, timeout) = (self.system.now(), Duration::from_secs(content.options.timeout.into()));
         let mut passes = BTreeMap::new();
@@ -123,7 +137,10 @@ impl Supervisor {
                 _ => {}
             }
             if waited >= timeout {
-                return Err(HostError::unexpected("the node is less healthy than before the first trial"));
+                self.vain_waits += 1;
+                let checks: Vec<_> = failures.into_iter().flatten().map(|failure| failure.check).collect();
+                let problem = HostError::unexpected("the node is less healthy than before the first trial");
+                return Err(problem.context(checks.join(", ")));
             }
             self.system.sleep(CHECK_INTERVAL);
         }
@@ -334,13 +351,17 @@ impl Supervisor {
         mut steps: Vec<SwapStep>,
     ) -> Result<Option<TrialOutcome>, HostError> {
         let (start, is_trial) = (self.system.now(), content.state != SlotState::Suspect);
-        let mut trial = if is_trial { Trial::new(&content.options) } else { Trial::new_comparison(&content.options) };
+        let mut trial = match is_trial {
+            true => Trial::new(&content.options),
+            false => Trial::new_comparison(&content.options, &content.reason, std::mem::take(&mut self.swap_back)),
+        };
+        let accusation = if is_trial { "" } else { &content.reason };
         let mut observer = TrialObserver::new(&self.root)?;
         let baseline = content.baseline.as_ref().ok_or_else(|| HostError::unexpected("the trial has no baseline"))?;
         let subject = if is_trial { "on trial" } else { "checking the committed release" };
         while self.is_unchanged(content) {
             let mut seen = match self.run_swap_steps(&mut steps) {
-                Ok(()) => self.observe_node(&mut observer, baseline),
+                Ok(()) => self.observe_node(&mut observer, baseline, accusation),
                 Err(crash) => Observation { crashes: vec![crash], ..Observation::default() },
             };
             // Pods stay away from a machine that may reboot again, unless CoreDNS may have found no other node.
@@ -366,8 +387,15 @@ impl Supervisor {
         Ok(None)
     }
 
-    fn observe_node(&mut self, observer: &mut TrialObserver, baseline: &BTreeSet<String>) -> Observation {
-        let results = self.system.run_checks(observer);
+    /// In a comparison, `accusation` is why the suspect failed.
+    fn observe_node(
+        &mut self,
+        observer: &mut TrialObserver,
+        baseline: &BTreeSet<String>,
+        accusation: &str,
+    ) -> Observation {
+        let mut results = self.system.run_checks(observer);
+        results.extend(find_missing_witness(baseline, &results, accusation));
         let has_result = |check: &str, pass| results.iter().any(|result| result.check == check && result.pass == pass);
         // A new CoreDNS gets no queries before the control plane has seen that it is ready.
         let is_control_plane_starting = baseline.contains("static-pods") && !has_result("static-pods", true);

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it observes processes and serves releases")]
 
 pub mod cluster;
+pub mod ended_pods;
 pub mod observer;
 pub mod os_image;
 pub mod probe_pod;

@@ -20,7 +20,7 @@ use crate::enrolment::tls;
 use crate::node::ThisNode;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
-use crate::sys::{files, process, systemd};
+use crate::sys::{clock, files, process, systemd};
 use crate::upgrade::probe_pod::ProbePod;
 use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::surroundings;
@@ -39,6 +39,8 @@ pub struct TrialObserver {
     pub probe_pod: Option<ProbePod>,
     /// How many pods must still fit on the node for the probe pod to start.
     pub needed_room: usize,
+    /// Whether a ready pod fails its check if it has just restarted again.
+    pub distrusts_crashing_pods: bool,
     has_admin_api_answered: bool,
     /// The result of the release's `kubeboot plan`, once it has passed.
     boot_check: Option<String>,
@@ -57,6 +59,7 @@ impl TrialObserver {
             health: None,
             probe_pod: None,
             needed_room: 2,
+            distrusts_crashing_pods: false,
             has_admin_api_answered: false,
             boot_check: None,
             restarts: BTreeMap::new(),
@@ -104,8 +107,10 @@ impl TrialObserver {
             results.push(HealthCheckResult::new("new-pod", Err("the node has no room for the probe pod".to_owned())));
         }
         // A user's own network plugin is not part of the release.
-        results.extend(self.probe_pod.iter().flat_map(|pod| pod.run_checks(pods, observer.expected().has_flannel)));
-        results.extend(check_workloads(pods));
+        results.extend(
+            self.probe_pod.iter().flat_map(|pod| pod.run_checks(&self.root, pods, observer.expected().has_flannel)),
+        );
+        results.extend(check_workloads(pods, self.distrusts_crashing_pods.then(clock::unix_seconds)));
         self.health = Some(observer);
         results
     }

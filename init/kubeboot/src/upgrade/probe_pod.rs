@@ -11,13 +11,16 @@ use model::health::{HealthCheckResult, ObservedPod};
 use model::hex::encode_hex;
 use model::paths;
 use model::settings::Settings;
-use model::upgrade::checks::{PROBE_POD_NAME, PROBE_PORT, build_probe_pod};
+use model::upgrade::checks::{PROBE_ADDRESS_VARIABLE, PROBE_POD_NAME, PROBE_PORT, build_probe_pod};
 
+use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
 use crate::sys::tcp::check_port;
-use crate::sys::{files, random};
+use crate::sys::{clock, files, random};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// After this time, a pod that is not in the API is looked for on the node.
+const REPORT_TIME: Duration = Duration::from_secs(20);
 /// kube-proxy picks an endpoint for each connection, so several are needed to reach the pods on other nodes.
 const CONNECTIONS_PER_CHECK: usize = 4;
 
@@ -25,6 +28,8 @@ const CONNECTIONS_PER_CHECK: usize = 4;
 pub fn serve_results(api: SocketAddr, dns: Option<SocketAddr>) -> io::Result<Infallible> {
     let unspecified: IpAddr = if api.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let listener = TcpListener::bind((unspecified, PROBE_PORT))?;
+    // The node finds this in the pod's log.
+    println!("{}", read_variable(PROBE_ADDRESS_VARIABLE).unwrap_or_default());
     loop {
         let (mut client, peer) = listener.accept()?;
         // Other pods must not keep the probe busy, and so fail a trial. The node connects from its bridge.
@@ -50,6 +55,8 @@ fn find_gateway(pod: IpAddr) -> IpAddr {
 pub struct ProbePod {
     manifest: PathBuf,
     name: String,
+    /// On the monotonic clock.
+    created: Duration,
 }
 
 /// Removes the probe pods of a supervisor that was killed.
@@ -66,26 +73,43 @@ impl ProbePod {
         let name = format!("{PROBE_POD_NAME}-{}", encode_hex(&random::generate_bytes::<4>()));
         let manifest = root.path(paths::MANIFESTS).join(format!("{name}.yaml"));
         files::write_volatile(&manifest, build_probe_pod(&name, settings).to_string().as_bytes(), 0o600)?;
-        Ok(ProbePod { manifest, name })
+        Ok(ProbePod { manifest, name, created: clock::monotonic() })
     }
 
     /// Returns whether the kubelet has started the pod's container a second time.
     pub fn has_restarted(&self, root: &SystemRoot) -> bool {
-        let pods = files::list_directory(&root.path("/var/log/pods")).unwrap_or_default();
-        let prefix = format!("/kube-system_{}", self.name);
-        pods.iter().any(|pod| pod.to_string_lossy().contains(&prefix) && files::exists(&pod.join("probe/1.log")))
+        self.find_log_folder(root).is_some_and(|folder| files::exists(&folder.join("1.log")))
     }
 
-    /// Returns the check `new-pod`, and with `sends_packets` the checks that the pod runs.
-    pub fn run_checks(&self, pods: &[ObservedPod], sends_packets: bool) -> Vec<HealthCheckResult> {
-        let answer = match pods.iter().find(|pod| pod.name.starts_with(&self.name)).map(|pod| (pod, pod.address)) {
-            Some((pod, _)) if pod.is_running() && !sends_packets => Ok(Vec::new()),
-            Some((pod, Some(address))) if pod.is_running() => {
-                fetch_results(address).map_err(|error| format!("the pod at {address} does not answer: {error}"))
+    fn find_log_folder(&self, root: &SystemRoot) -> Option<PathBuf> {
+        let (pods, prefix) =
+            (files::list_directory(&root.path("/var/log/pods")).ok()?, format!("/kube-system_{}", self.name));
+        pods.into_iter().find(|pod| pod.to_string_lossy().contains(&prefix)).map(|pod| pod.join("probe"))
+    }
+
+    /// Reads the address that the pod has logged at its start. It is the last word of the line.
+    fn read_logged_address(&self, root: &SystemRoot) -> Option<IpAddr> {
+        let log = files::read_optional(&self.find_log_folder(root)?.join("0.log")).ok()??;
+        String::from_utf8_lossy(&log).lines().next()?.rsplit(' ').next()?.parse().ok()
+    }
+
+    /// Returns the check `new-pod`, and with `sends_packets` the checks that the pod runs. An admission policy or a
+    /// webhook can keep the pod out of the API although it runs. Its log then stands for the kubelet's report.
+    pub fn run_checks(&self, root: &SystemRoot, pods: &[ObservedPod], sends_packets: bool) -> Vec<HealthCheckResult> {
+        let address = match pods.iter().find(|pod| pod.name.starts_with(&self.name)) {
+            Some(pod) => pod
+                .address
+                .filter(|_| pod.is_running())
+                .ok_or_else(|| format!("{} is {}", pod.name, pod.describe_state())),
+            None if clock::monotonic() < self.created + REPORT_TIME => {
+                Err(format!("the kubelet has not reported {}", self.name))
             }
-            Some((pod, _)) => Err(format!("{} is {}", pod.name, pod.describe_state())),
-            None => Err(format!("the kubelet has not reported {}", self.name)),
+            None => self.read_logged_address(root).ok_or_else(|| format!("the kubelet has not started {}", self.name)),
         };
+        let answer = address.and_then(|address| match sends_packets {
+            true => fetch_results(address).map_err(|error| format!("the pod at {address} does not answer: {error}")),
+            false => Ok(Vec::new()),
+        });
         let started = answer.as_ref().map(|_| format!("{} runs", self.name)).map_err(Clone::clone);
         [vec![HealthCheckResult::new("new-pod", started)], answer.unwrap_or_default()].concat()
     }

@@ -104,6 +104,7 @@ pub fn gather_facts(
         disk: measure_disk_space(root)?,
         snapshot_length: this_node.is_control_plane().then(|| snapshots::measure_database(root)),
         etcd_problem: None,
+        ended_pods: Vec::new(),
         cluster_upgrade: None,
         newer_cluster_state: None,
         oldest_api_server: None,

@@ -14,7 +14,8 @@ use crate::release::{TargetVersion, VerifiedRelease};
 use crate::upgrade::UpgradeOptions;
 use crate::upgrade::minor::MinorStep;
 use crate::upgrade::plan::offer_factory_release;
-use crate::upgrade::rules::{Refusal, UNFINISHED_MINOR_FIX, refuse};
+use crate::upgrade::readmission::describe_ended_pods;
+use crate::upgrade::rules::{Refusal, UNFINISHED_MINOR_FIX, check_debug_image, check_os_image_fits, refuse};
 
 /// How many minor versions a kubelet may be older than an API server (Kubernetes version skew policy).
 pub const MAX_KUBELET_MINOR_SKEW: u32 = 3;
@@ -40,6 +41,9 @@ pub struct PlannedStep {
     pub drains: bool,
     /// The pods that would move now, if they were looked up.
     pub moving_pods: Option<Vec<String>>,
+    /// The pods that the kubelet's restart ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_pods: Vec<String>,
 }
 
 fn list_reports(nodes: &[ClusterNode]) -> impl Iterator<Item = (&str, &NodeReport)> {
@@ -86,6 +90,7 @@ pub fn plan_rollout(
     let whole = Rollout { phase: RolloutPhase::Upgrading, ..rollout.clone() };
     let mut refusals = check_state(rollout, object);
     refusals.extend(list_reports(nodes).filter_map(|(name, report)| check_node(rollout, name, report)));
+    refusals.extend(check_os_image(&whole, nodes));
     let silent = nodes.iter().find(|node| node.is_control_plane && node.report.is_none());
     if let Some(newer) = silent.and_then(|node| node.newer_report.as_ref()) {
         refusals.push(refuse("version-skew", format!("{}. Fix: name that control plane with --node", newer.reason)));
@@ -132,6 +137,7 @@ fn list_steps(rollout: &Rollout, nodes: &[ClusterNode]) -> Vec<PlannedStep> {
                 reboots,
                 drains,
                 moving_pods: None,
+                ended_pods: Vec::new(),
             });
         }
     }
@@ -194,6 +200,19 @@ fn check_state(rollout: &Rollout, object: &UpgradeObject) -> Vec<Refusal> {
     [other, verdict, config].into_iter().flatten().collect()
 }
 
+/// Nodes that were installed from another build of the same version stop no upgrade of the others.
+fn check_os_image(rollout: &Rollout, nodes: &[ClusterNode]) -> Option<Refusal> {
+    let image = rollout.manifest.os_image.as_ref()?;
+    let running: Vec<_> = list_reports(nodes)
+        .map(|(_, report)| &report.os_image)
+        .filter(|it| it.info.platform == image.platform)
+        .collect();
+    if running.iter().all(|running| image.reuses_version_of(&running.info)) {
+        return check_os_image_fits(image, running.first()?);
+    }
+    running.iter().filter(|_| !rollout.options.force).find_map(|running| check_debug_image(&rollout.manifest, running))
+}
+
 fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refusal> {
     let (old, new) = (report.effective_version, rollout.manifest.version);
     let is_release = rollout.manifest.os_image.is_none();
@@ -249,6 +268,7 @@ impl PlannedStep {
             Some(pods) => format!("evicted: {}", pods.join(", ")),
             None if self.drains => "evicted".to_owned(),
             None if self.reboots => "stop with the machine".to_owned(),
+            None if !self.ended_pods.is_empty() => format!("these END: {}", describe_ended_pods(&self.ended_pods)),
             None => "keep running".to_owned(),
         };
         [self.node.clone(), self.step.to_string(), what.to_owned(), pods]

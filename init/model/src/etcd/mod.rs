@@ -8,6 +8,7 @@
 mod membership;
 pub mod peers;
 pub mod snapshots;
+pub mod upkeep;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -8,9 +8,10 @@ pub mod control_planes;
 pub mod dns;
 pub mod network_policies;
 mod observed;
+pub mod upkeep;
 
 pub use observed::{
-    NodeCondition, ObservedNode, ObservedPod, ObservedState, has_ready_endpoint, parse_node, parse_pods,
+    NodeCondition, ObservedNode, ObservedPod, ObservedState, has_ready_endpoint, parse_node, parse_pods, takes_pods,
 };
 use serde::{Deserialize, Serialize};
 

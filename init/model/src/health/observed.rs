@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use crate::certificates::UnixSeconds;
+use crate::release::timestamp::Timestamp;
+
 /// Observations. `None` means not checked yet. In a `Result`, both sides contain what was observed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedState {
@@ -74,6 +77,8 @@ pub struct ObservedPod {
     pub waiting_reason: Option<String>,
     /// The first container that the API reports as running although it has not started since this boot.
     pub stopped_container: Option<String>,
+    /// When a container that has restarted several times last ended, unless a boot was the cause.
+    pub repeated_exit: Option<UnixSeconds>,
 }
 
 impl ObservedPod {
@@ -127,6 +132,11 @@ pub fn parse_node(node: &Value) -> ObservedNode {
     }
 }
 
+/// Whether a Node is Ready and not cordoned.
+pub fn takes_pods(node: &Value) -> bool {
+    find_condition(node, "Ready").is_some_and(|ready| ready.status) && node["spec"]["unschedulable"] != true
+}
+
 /// Whether an EndpointSliceList has an endpoint that is ready.
 pub fn has_ready_endpoint(slices: &Value) -> bool {
     let endpoints = list_at(slices, "/items").iter().flat_map(|slice| list_at(slice, "/endpoints"));
@@ -152,6 +162,13 @@ fn parse_pod(pod: &Value, started_containers: &BTreeSet<String>) -> ObservedPod 
         .clone()
         .find(|status| status.pointer("/state/running").is_some() && !has_started(status))
         .map(|status| text_at(status, "/name"));
+    let repeated_exit = statuses
+        .clone()
+        .filter(|status| status["restartCount"].as_u64() > Some(1))
+        .map(|status| &status["lastState"]["terminated"])
+        .filter(|exit| exit["reason"] != "Unknown")
+        .filter_map(|exit| exit["finishedAt"].as_str()?.parse().ok().map(Timestamp::unix))
+        .max();
     let waiting_reason =
         statuses.map(|status| text_at(status, "/state/waiting/reason")).find(|reason| !reason.is_empty());
     ObservedPod {
@@ -169,5 +186,6 @@ fn parse_pod(pod: &Value, started_containers: &BTreeSet<String>) -> ObservedPod 
         phase,
         waiting_reason,
         stopped_container,
+        repeated_exit,
     }
 }

@@ -16,6 +16,8 @@ use crate::settings::NetworkBackend;
 pub const REGISTRY_CONFIG_DIR: &str = "/run/kubeboot/config/registry";
 /// Path of the template for the node's CNI configuration.
 pub const CNI_TEMPLATE: &str = "/run/kubeboot/config/cni.template";
+/// Directory of the file that containerd makes of the template.
+pub const CNI_CONFIG_DIR: &str = "/run/kubeboot/cni/net.d";
 
 /// Path of the OCI runtime specification (`config.json`) that every container starts from, before its pod's own
 /// settings apply.
@@ -38,6 +40,10 @@ const DEFAULT_CAPABILITIES: [&str; 13] = [
     "CAP_KILL",
     "CAP_AUDIT_WRITE",
 ];
+
+/// A container's limit of open files: the kernel's default for `fs.nr_open`. systemd raises that to a billion, and
+/// programs that size a table by their limit, or close every descriptor, then run out of memory or hang.
+const MAX_OPEN_FILES: u32 = 1 << 20;
 
 /// Path of the extra CA certificates for all registries.
 const EXTRA_CAS: &str = "/run/kubeboot/config/registry-cas.pem";
@@ -70,7 +76,7 @@ fn render_config(has_builtin_cni: bool) -> String {
     let cni = if has_builtin_cni {
         format!(
             "bin_dirs = ['{release}/cni/bin']
-conf_dir = '/run/kubeboot/cni/net.d'
+conf_dir = '{CNI_CONFIG_DIR}'
 conf_template = '{CNI_TEMPLATE}'"
         )
     } else {
@@ -124,8 +130,8 @@ use_internal_loopback = true
 }
 
 /// Returns containerd's default specification (`populateDefaultUnixSpec` in pkg/oci/spec.go, without the limits
-/// and profiles that its CRI plugin removes) with other capabilities. The kubelet sets masked and read-only
-/// paths for each pod.
+/// and profiles that its CRI plugin removes) with other capabilities and a limit of open files. The kubelet sets
+/// masked and read-only paths for each pod.
 fn build_base_spec() -> Value {
     let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({"destination": destination, "type": kind, "source": source, "options": options});
     let namespaces = ["pid", "ipc", "uts", "mount", "network"].map(|kind| json!({"type": kind}));
@@ -138,6 +144,7 @@ fn build_base_spec() -> Value {
             "cwd": "/",
             "capabilities": {"bounding": DEFAULT_CAPABILITIES, "effective": DEFAULT_CAPABILITIES, "permitted": DEFAULT_CAPABILITIES},
             "noNewPrivileges": true,
+            "rlimits": [{"type": "RLIMIT_NOFILE", "hard": MAX_OPEN_FILES, "soft": MAX_OPEN_FILES}],
         },
         "root": {"path": "rootfs"},
         "mounts": [

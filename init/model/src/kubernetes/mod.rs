@@ -44,6 +44,8 @@ pub struct RenderContext<'a> {
     pub membership: Option<Membership>,
     /// MTU of the interface that has the node's address, in bytes.
     pub mtu: u32,
+    /// Size of `/var` in bytes. It changes only at a boot.
+    pub var_bytes: u64,
     /// Whether the machine has the directory of CA certificates `/etc/ssl/certs`.
     pub has_host_ca_certs: bool,
     /// During a minor upgrade: the release whose minor version the control plane behaves as.
@@ -193,6 +195,7 @@ pub mod sample {
             cluster_id: "00112233445566778899aabbccddeeff",
             membership: None,
             mtu: 1500,
+            var_bytes: 20 << 30,
             has_host_ca_certs: true,
             emulated_version: None,
             startup_file_digests: static_pods::POD_NAMES

@@ -14,7 +14,8 @@ pub struct Pod {
 }
 
 impl Pod {
-    fn from_json(object: &Value) -> Option<Self> {
+    /// Reads the reference from a Pod object.
+    pub fn from_json(object: &Value) -> Option<Self> {
         let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         Some(Pod {
             namespace: text("/metadata/namespace")?,

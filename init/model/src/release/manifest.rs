@@ -79,6 +79,22 @@ pub struct OsImageInfo {
     /// Only in a manifest: the signing keys that the image trusts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<KeyId>,
+    /// dm-verity's hash of the root file system, which therefore can't contain it. Manifests of 0dd3f56 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root_hash: Option<String>,
+}
+
+impl OsImageInfo {
+    /// Finds the root hash on an image's kernel command line.
+    pub fn parse_root_hash(command_line: &str) -> Option<String> {
+        command_line.split_whitespace().find_map(|word| word.strip_prefix("roothash=")).map(str::to_owned)
+    }
+
+    /// Whether this is known to be another image than `other`, although it has the same version.
+    pub fn reuses_version_of(&self, other: &Self) -> bool {
+        self.version == other.version
+            && self.root_hash.as_ref().zip(other.root_hash.as_ref()).is_some_and(|(a, b)| a != b)
+    }
 }
 
 /// A range of OS images by their interface level, a number that rises with each change that a release could notice.

@@ -8,16 +8,21 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
+use crate::certificates::UnixSeconds;
 use crate::health::{HealthCheckResult, NOT_CHECKED, ObservedPod};
 use crate::kubernetes::{PAUSE_IMAGE, select_dns_address};
 use crate::settings::Settings;
 
 /// The prefix of the checks of single workloads in `kube-system`, such as those that users run as their own checks.
 const POD_CHECK_PREFIX: &str = "pod/";
+/// After this many seconds without a restart, the kubelet too forgets a crash loop.
+const STABLE_TIME: u64 = 600;
 /// The prefix of the probe pod's name.
 pub const PROBE_POD_NAME: &str = "kubeboot-probe";
 /// The port on which the probe pod reports its results.
 pub const PROBE_PORT: u16 = 8080;
+/// The variable in which the kubelet tells the probe pod its address.
+pub const PROBE_ADDRESS_VARIABLE: &str = "POD_IP";
 
 /// A process whose program is in a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,13 +48,17 @@ pub fn check_program(program: &str, processes: &[ReleaseProcess]) -> HealthCheck
     HealthCheckResult::new(format!("program/{program}"), result)
 }
 
-/// Checks each workload of `kube-system` separately, so that one that was broken before hides no other.
-pub fn check_workloads(pods: &[ObservedPod]) -> Vec<HealthCheckResult> {
+/// Checks each workload of `kube-system` separately, so that one that was broken before hides no other. A pod in a
+/// crash loop is ready now and then, so before a trial, `now` lets it fail too.
+pub fn check_workloads(pods: &[ObservedPod], now: Option<UnixSeconds>) -> Vec<HealthCheckResult> {
     let mut results = BTreeMap::new();
     for pod in pods.iter().filter(|pod| !pod.finished && !pod.is_mirror) {
         let result = results.entry(&pod.workload).or_insert_with(|| Ok("ready".to_owned()));
         if !pod.is_running() {
             *result = Err(format!("{} is {}", pod.name, pod.describe_state()));
+        } else if !pod.is_dns && now.zip(pod.repeated_exit).is_some_and(|(now, exit)| now.abs_diff(exit) < STABLE_TIME)
+        {
+            *result = Err(format!("{} keeps restarting", pod.name));
         }
     }
     let check = |(workload, result)| HealthCheckResult::new(format!("{POD_CHECK_PREFIX}{workload}"), result);
@@ -64,6 +73,23 @@ pub fn find_failures(baseline: &BTreeSet<String>, results: &[HealthCheckResult])
         .iter()
         .filter(|check| !check.starts_with(POD_CHECK_PREFIX) && !results.iter().any(|result| result.check == **check));
     failed.chain(missing.map(|check| HealthCheckResult::new(check, Err(NOT_CHECKED.to_owned())))).collect()
+}
+
+/// Fails the check of a workload that made a release a suspect and has left since: the committed release has not shown
+/// that it would pass that check. `accusation` is the reason of the suspect's failure.
+pub fn find_missing_witness(
+    baseline: &BTreeSet<String>,
+    results: &[HealthCheckResult],
+    accusation: &str,
+) -> Option<HealthCheckResult> {
+    let check =
+        baseline.iter().find(|it| is_workload_check(it) && accusation.contains(&format!("check {it} fails")))?;
+    let has_left = !results.iter().any(|result| result.check == *check);
+    has_left.then(|| HealthCheckResult::new(check, Err("the workload has left the node".to_owned())))
+}
+
+pub fn is_workload_check(check: &str) -> bool {
+    check.starts_with(POD_CHECK_PREFIX)
 }
 
 /// Returns whether a check can fail because of pods on other nodes.
@@ -91,6 +117,7 @@ pub fn build_probe_pod(name: &str, settings: &Settings) -> Value {
                 "image": PAUSE_IMAGE,
                 "imagePullPolicy": "Never",
                 "command": command,
+                "env": [{"name": PROBE_ADDRESS_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}],
                 "securityContext": {
                     "allowPrivilegeEscalation": false,
                     "capabilities": {"drop": ["ALL"]},
@@ -130,13 +157,26 @@ mod tests {
                 json!({"metadata": {"name": name, "generateName": name[..name.len() - 1]}, "status": status})
             };
             let pods = json!({"items": pods.iter().map(build_pod).collect::<Vec<_>>()});
-            check_workloads(&parse_pods(&pods, &BTreeSet::new()))
+            check_workloads(&parse_pods(&pods, &BTreeSet::new()), None)
         };
         let before = observe(&[("broken-1", "False"), ("check-1", "True"), ("moved-1", "True")]);
         let baseline = before.into_iter().filter(|result| result.pass).map(|result| result.check).collect();
         assert_eq!(find_failures(&baseline, &observe(&[("broken-1", "False"), ("check-2", "True")])), []);
         let failures = find_failures(&baseline, &observe(&[("broken-1", "False"), ("check-2", "False")]));
         assert_eq!(failures, [HealthCheckResult::new("pod/check", Err("check-2 is running, not ready".into()))]);
+    }
+
+    #[test]
+    fn ready_pod_in_a_crash_loop_is_broken_before_a_trial() {
+        let passes = |restarts: u32, reason: &str, now| {
+            let last = json!({"terminated": {"reason": reason, "finishedAt": "1970-01-02T00:00:00Z"}});
+            let containers = json!([{"restartCount": restarts, "lastState": last}]);
+            let status = json!({"conditions": [{"type": "Ready", "status": "True"}], "containerStatuses": containers});
+            check_workloads(&parse_pods(&json!({"items": [{"status": status}]}), &BTreeSet::new()), now)[0].pass
+        };
+        assert!(!passes(2, "Error", Some(86_420)));
+        assert!(passes(2, "Error", Some(87_000)) && passes(2, "Error", None) && passes(1, "Error", Some(86_420)));
+        assert!(passes(9, "Unknown", Some(86_420)), "the machine has booted");
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod checks;
 pub mod minor;
 pub mod os_image;
 pub mod plan;
+pub mod readmission;
 pub mod rules;
 pub mod source;
 pub mod status;

@@ -10,6 +10,7 @@ use crate::release::signature::KeyId;
 use crate::release::{ReleaseVersion, TargetVersion, VerifiedRelease};
 use crate::slots::{ActiveRelease, ReleaseLocation, Slot, SlotState, Slots};
 use crate::upgrade::os_image::{RunningOsImage, choose_os_image_task};
+use crate::upgrade::readmission::describe_ended_pods;
 use crate::upgrade::rules::{self, Refusal, refuse};
 use crate::upgrade::surroundings::DiskSpace;
 use crate::upgrade::{UpgradeOptions, choose_task};
@@ -36,6 +37,8 @@ pub struct UpgradeFacts {
     pub snapshot_length: Option<u64>,
     /// Why this machine's etcd member should not stop now.
     pub etcd_problem: Option<String>,
+    /// The pods that a restart of the kubelet would end.
+    pub ended_pods: Vec<String>,
 }
 
 /// What an upgrade does.
@@ -57,6 +60,9 @@ pub struct UpgradePlan {
     /// The admin's options, with a reboot if the release needs one.
     pub options: UpgradeOptions,
     pub restarts: Vec<String>,
+    /// The pods that end although all others keep running.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_pods: Vec<String>,
     pub takes_snapshot: bool,
     pub revoked_keys: Vec<KeyId>,
     pub needed_bytes: u64,
@@ -76,13 +82,14 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
     let kubelet = facts.active.kubelet_version.unwrap_or(running);
     let copies_factory = is_os_image && facts.active.location == ReleaseLocation::Factory;
     let to = manifest.target_version();
+    let reuses_version = manifest.os_image.as_ref().is_some_and(|it| it.reuses_version_of(&facts.os_image.info));
     let mut plan = UpgradePlan {
         from: if is_os_image { facts.os_image.version() } else { TargetVersion::Release(running) },
         to,
         digest: release.digest,
         is_up_to_date: is_idle
             && ((release.digest == facts.active.digest && !facts.active.is_last_resort())
-                || to == facts.os_image.version()),
+                || (to == facts.os_image.version() && !reuses_version)),
         slot,
         overwrites: overwritten.map(|content| content.version),
         emulated_version: emulates.then_some(running),
@@ -93,6 +100,7 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
             ..options
         },
         restarts: facts.programs.iter().map(ToString::to_string).collect(),
+        ended_pods: facts.ended_pods.clone(),
         takes_snapshot: is_control_plane,
         revoked_keys: manifest.revoked_keys.clone(),
         needed_bytes: release.length
@@ -128,6 +136,9 @@ impl UpgradePlan {
         }
         let UpgradeOptions { reboot, hold, timeout, drain_timeout, .. } = self.options;
         let pods = match (reboot, drain_timeout.filter(|_| reboot || self.options.changes_kubelet_minor)) {
+            (false, None) if !self.ended_pods.is_empty() => {
+                format!("CoreDNS restarts, and these END: {}", describe_ended_pods(&self.ended_pods))
+            }
             (false, None) => "keep running; CoreDNS restarts".to_owned(),
             (_, Some(seconds)) => format!("are evicted within {seconds} s, unless this is the only node"),
             (true, None) => "stop with the machine".to_owned(),
@@ -189,6 +200,7 @@ mod tests {
             disk: DiskSpace { available: 5 << 30, total: 8 << 30 },
             snapshot_length: Some(20 << 20),
             etcd_problem: None,
+            ended_pods: Vec::new(),
         };
         change(&mut release, &mut facts);
         plan_upgrade(&release, UpgradeOptions { force, ..UpgradeOptions::DEFAULT }, &facts)
@@ -207,9 +219,9 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_refuses_and_force_waives_only_four() {
+    fn each_rule_refuses_and_force_waives_only_five() {
         use SlotEvent::{Request, RollBack, Start};
-        let cases: [(&str, bool, Change); 20] = [
+        let cases: [(&str, bool, Change); 22] = [
             ("expiry", false, |_, facts| facts.staging.now = facts.staging.now.plus_days(366)),
             ("os-level", false, |_, facts| facts.staging.os_level = 3),
             ("upgradable-from", false, |release, _| release.manifest.upgradable_from = release.manifest.version),
@@ -225,6 +237,11 @@ mod tests {
                 facts.active.emulated_version = "1.36.3-1".parse().ok();
             }),
             ("os-version", false, |release, _| make_os_image(release).version = 0),
+            ("os-version", false, |release, facts| {
+                facts.os_image.info = OsImageInfo { root_hash: Some("aa".into()), ..make_os_image(release).clone() };
+                make_os_image(release).root_hash = Some("bb".into());
+            }),
+            ("debug-image", true, |release, _| make_os_image(release).shell = true),
             ("os-platform", false, |release, _| make_os_image(release).platform = "metal".into()),
             ("os-keeps-release", false, |release, _| make_os_image(release).level = 9),
             ("os-keeps-release", false, |release, _| make_os_image(release).keys.clear()),

@@ -118,10 +118,19 @@ pub(crate) fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage)
         let reason =
             format!("the image is for {}. Fix: use one that was built with --platform {platform}", image.platform);
         Some(refuse("os-platform", reason))
+    } else if image.reuses_version_of(&running.info) {
+        let reason = format!("the machine has another image as os-{version}. Fix: build with a higher --os-version");
+        Some(refuse("os-version", reason))
     } else {
         let reason = format!("the machine has os-{version}. Fix: use a higher --os-version, or kubeboot rollback");
         (image.version < *version).then(|| refuse("os-version", reason))
     }
+}
+
+/// Refuses to give a machine a login by accident.
+pub(crate) fn check_debug_image(manifest: &ReleaseManifest, running: &RunningOsImage) -> Option<Refusal> {
+    let reason = "the image has a login for root. Fix: build it without --profile debug, or add --force";
+    (manifest.os_image.as_ref()?.shell && !running.info.shell).then(|| refuse("debug-image", reason))
 }
 
 pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
@@ -140,5 +149,6 @@ pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFac
         ("cluster-upgrade", newer.to_string(), "see kubeboot upgrade status on a node with that kubeboot")
     });
     let broken = [verdict, downgrade, etcd, cluster.or(newer)].into_iter().flatten();
-    broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force"))).collect()
+    let refusals = broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force")));
+    refusals.chain(check_debug_image(&release.manifest, &facts.os_image)).collect()
 }

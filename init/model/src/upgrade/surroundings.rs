@@ -10,9 +10,14 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Returns how much can be used before the kubelet evicts pods (10 %) or preflight fails (1 GiB).
+    /// Returns what must stay free, or the kubelet evicts pods (10 %) or preflight fails (1 GiB).
+    pub fn reserve(self) -> u64 {
+        (self.total / 10).max(1 << 30)
+    }
+
+    /// Returns how much can be used without touching the reserve.
     pub fn spare(self) -> u64 {
-        self.available.saturating_sub((self.total / 10).max(1 << 30))
+        self.available.saturating_sub(self.reserve())
     }
 }
 

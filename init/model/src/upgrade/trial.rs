@@ -17,6 +17,9 @@ const MAX_TIMEOUTS: u32 = 3;
 /// How long the committed release may fail checks that depend on other nodes, once everything else works.
 const COMPARISON_GRACE: Duration = Duration::from_secs(60);
 
+/// How the reason begins if a trial ran out of time.
+const TIMEOUT_PREFIX: &str = "after ";
+
 /// What was seen at one moment of a trial.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observation {
@@ -83,8 +86,16 @@ impl Trial {
     }
 
     /// Judges the committed release after another has failed. It must not outwait an outage that the other one met.
-    pub fn new_comparison(options: &UpgradeOptions) -> Self {
-        Trial { grace: Some(COMPARISON_GRACE), ..Trial::new(options) }
+    ///
+    /// `failure` is why the other one failed. If it ran out of time, the committed release must be clearly faster, or
+    /// the machine is just slow. The other one's time included its swap, so `swap_back` counts here.
+    pub fn new_comparison(options: &UpgradeOptions, failure: &str, swap_back: Duration) -> Self {
+        let trial = Trial::new(options);
+        let deadline = match failure.starts_with(TIMEOUT_PREFIX) {
+            true => (trial.timeout * 3 / 4).saturating_sub(swap_back),
+            false => trial.deadline,
+        };
+        Trial { grace: Some(COMPARISON_GRACE), deadline, ..trial }
     }
 
     /// Takes the next observation, and returns the outcome if the trial ends with it.
@@ -120,7 +131,7 @@ impl Trial {
             self.grace = self.grace.map(|grace| grace.saturating_sub(interval));
         }
         if now >= self.deadline || self.grace == Some(Duration::ZERO) {
-            return Some(TrialOutcome::Failed(format!("after {} s, {problem}", now.as_secs())));
+            return Some(TrialOutcome::Failed(format!("{TIMEOUT_PREFIX}{} s, {problem}", now.as_secs())));
         }
         // The release itself may have cut the node off, and then it must be gone before the node's pods are evicted.
         let is_over = now >= self.timeout * MAX_TIMEOUTS || self.time_without_cluster >= self.timeout;
@@ -204,7 +215,7 @@ mod tests {
 
     #[test]
     fn committed_release_does_not_outwait_a_dns_outage() {
-        let mut trial = Trial::new_comparison(&UpgradeOptions::DEFAULT);
+        let mut trial = Trial::new_comparison(&UpgradeOptions::DEFAULT, "", Duration::ZERO);
         let outcome =
             (0..).find_map(|second| trial.judge(Duration::from_secs(second), &observe(second < 170, None, None)));
         assert_eq!(outcome, Some(TrialOutcome::Failed("after 60 s, the check dns fails: no answer".into())));

@@ -45,6 +45,11 @@ impl AdminKeyLine {
         Ok(AdminKeyLine { kind, key, comment: comment.trim_end().to_owned() })
     }
 
+    /// Returns the line of a key in SSH wire format, or none if it can't be an admin's.
+    pub fn from_key(key: &[u8]) -> Option<Self> {
+        Some(AdminKeyLine { kind: ssh::check_key_type(key).ok()?, key: key.to_vec(), comment: String::new() })
+    }
+
     /// Parses the text of a file that has one key.
     ///
     /// # Errors

@@ -10,7 +10,12 @@ use model::upgrade::plan::UpgradePlan;
 use model::upgrade::source::ReleaseSource;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::request::MAX_DRAIN_TIMEOUT;
+use crate::admin::key_line::AdminKeyLine;
+use crate::admin::request::{MAX_DRAIN_TIMEOUT, quote_for_shell};
+
+/// The types of ssh keys that age can encrypt for.
+pub const RECIPIENT_KEY_TYPES: [&str; 2] = ["ssh-ed25519", "ssh-rsa"];
+const MAX_RECIPIENTS: usize = 16;
 
 /// The range of an upgrade's `hold` and `timeout`, in seconds.
 pub const TRIAL_SECONDS: std::ops::RangeInclusive<u32> = 5..=3600;
@@ -46,6 +51,8 @@ pub enum MaintenanceRequest {
     EtcdSnapshot {},
     /// Answer: the list of all snapshots.
     EtcdList {},
+    /// Answer: the list of the remaining snapshots.
+    EtcdDelete { snapshot: String },
     /// Answer: `{"restored": …}`. The machine reboots.
     EtcdRestore {
         snapshot: String,
@@ -53,7 +60,14 @@ pub enum MaintenanceRequest {
         discard_newer_data: bool,
     },
     /// Answer: a tar archive, encrypted with age.
-    Backup {},
+    Backup {
+        /// Public keys that can open it, beside those of the admins.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        recipients: Vec<String>,
+        /// The list of admins can't be read, so the sender is the only admin who can open it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        without_api: bool,
+    },
     /// Says which machine a reset would erase. Answer: [`ResetTarget`].
     ResetTarget {},
     /// Only the node with this name accepts it. Answer: `{}`.
@@ -118,14 +132,17 @@ impl MaintenanceRequest {
             | Self::EtcdSnapshot {}
             | Self::EtcdList {}
             | Self::EtcdRestore { .. }
-            | Self::Backup {} => false,
+            | Self::EtcdDelete { .. }
+            | Self::Backup { .. } => false,
         }
     }
 
     pub(super) fn needs_current_admins(&self) -> bool {
         match self {
             Self::Upgrade { cluster, .. } => *cluster,
-            Self::SteerUpgrade { .. } | Self::Backup {} => true,
+            Self::SteerUpgrade { .. } => true,
+            // Whom the last known list names could also get the keys by a restore.
+            Self::Backup { without_api, .. } => !without_api,
             Self::UpgradeStatus {}
             | Self::Rollback { .. }
             | Self::ReleaseList {}
@@ -135,6 +152,7 @@ impl MaintenanceRequest {
             | Self::Node { .. }
             | Self::EtcdSnapshot {}
             | Self::EtcdList {}
+            | Self::EtcdDelete { .. }
             | Self::EtcdRestore { .. } => false,
         }
     }
@@ -172,7 +190,10 @@ impl MaintenanceRequest {
             Self::EtcdSnapshot {} => "etcd snapshot".to_owned(),
             Self::EtcdList {} => "etcd list".to_owned(),
             Self::EtcdRestore { snapshot, .. } => format!("etcd restore {snapshot}"),
-            Self::Backup {} => "backup".to_owned(),
+            Self::EtcdDelete { snapshot } => format!("etcd delete {snapshot}"),
+            Self::Backup { recipients, .. } => {
+                recipients.iter().fold("backup".to_owned(), |line, key| line + " --recipient " + &quote_for_shell(key))
+            }
             Self::ResetTarget {} => "reset-target".to_owned(),
             Self::Reset { action, .. } => String::from(match action {
                 ResetAction::Request => "reset",
@@ -196,7 +217,8 @@ impl MaintenanceRequest {
             Self::EtcdSnapshot {} => "No snapshot was taken",
             Self::EtcdList {} => "The snapshots can't be listed",
             Self::EtcdRestore { .. } => "No snapshot was restored",
-            Self::Backup {} => "No backup was created",
+            Self::EtcdDelete { .. } => "No snapshot was deleted",
+            Self::Backup { .. } => "No backup was created",
             Self::ResetTarget {} => "No reset was requested or cancelled",
             Self::Reset { action: ResetAction::Cancel, .. } => "The reset was not cancelled",
             Self::Reset { .. } => "The machine was not reset",
@@ -224,13 +246,33 @@ impl MaintenanceRequest {
             Self::Node { name, .. } | Self::Reset { name, .. } if find_rfc1123_problem(name).is_some() => {
                 Err(("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"))
             }
-            Self::EtcdRestore { snapshot, .. } if parse_snapshot_number(snapshot).is_none() => Err((
-                "expected the name of a snapshot, such as upgrade-7".to_owned(),
-                "take it from: kubeboot etcd list",
+            Self::Backup { recipients, .. } if recipients.len() > MAX_RECIPIENTS => Err((
+                format!("expected at most {MAX_RECIPIENTS} recipients, found {}", recipients.len()),
+                "give fewer.",
             )),
+            // The text is not repeated, because it may be a private key.
+            Self::Backup { recipients, .. } if !recipients.iter().all(|key| is_recipient(key)) => Err((
+                "a recipient is no public key of age (age1…), and no line with an ssh-ed25519 or ssh-rsa key"
+                    .to_owned(),
+                "give the text of the public key, as in: --recipient \"$(cat key.pub)\"",
+            )),
+            Self::EtcdRestore { snapshot, .. } | Self::EtcdDelete { snapshot }
+                if parse_snapshot_number(snapshot).is_none() =>
+            {
+                Err((
+                    "expected the name of a snapshot, such as upgrade-7".to_owned(),
+                    "take it from: kubeboot etcd list",
+                ))
+            }
             _ => Ok(()),
         }
     }
+}
+
+fn is_recipient(key: &str) -> bool {
+    let is_age_key = key.starts_with("age1") && key.len() <= 4096 && key.bytes().all(|it| it.is_ascii_alphanumeric());
+    is_age_key
+        || (!key.contains('\n') && AdminKeyLine::parse(key).is_ok_and(|it| RECIPIENT_KEY_TYPES.contains(&it.kind)))
 }
 
 #[cfg(test)]
@@ -263,6 +305,16 @@ mod tests {
             }))
             .is_err()
         );
+    }
+
+    #[test]
+    fn recipients_of_a_backup_are_public_keys() {
+        let check =
+            |key: &str| MaintenanceRequest::Backup { recipients: vec![key.into()], without_api: false }.validate();
+        assert!(check("age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p").is_ok());
+        for key in ["AGE-SECRET-KEY-1QQQQ", "key.pub", "age1x --output=/etc", ""] {
+            assert!(!check(key).unwrap_err().0.contains("QQQQ"), "{key}");
+        }
     }
 
     #[test]

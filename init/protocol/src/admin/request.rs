@@ -455,7 +455,7 @@ fn format_lifetime(seconds: u64) -> String {
 }
 
 /// Quotes a word for a shell if it has special characters.
-fn quote_for_shell(text: &str) -> String {
+pub(super) fn quote_for_shell(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@/=+,".contains(&byte);
     if !text.is_empty() && text.bytes().all(is_plain) {
         text.to_owned()

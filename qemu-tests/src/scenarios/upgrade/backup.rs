@@ -41,7 +41,25 @@ pub(super) fn check_new_hardware(env: &mut TestEnvironment) -> Result<()> {
     cluster.machine.wait_until_stopped(STOP_TIMEOUT)?;
     std::fs::write(MountedVar::mount_writable(&cluster.spec.disk)?.host_path(model::paths::ETCD_DATABASE), [7; 65536])?;
     cluster.await_status("the machine to answer without etcd", |_| true)?;
-    restore_snapshot(cluster, "upgrade-1")
+    restore_snapshot(cluster, "upgrade-1")?;
+    check_restore_is_undone(cluster)
+}
+
+/// The snapshot is older than the ConfigMap `after-restore`. The damaged database has become `replaced-2`.
+fn check_restore_is_undone(cluster: &mut UpgradeCluster) -> Result<()> {
+    let mut revision = 0;
+    for (snapshot, has_config_map) in [("upgrade-1", false), ("replaced-3", true)] {
+        cluster.run(&["etcd", "restore", snapshot, "--discard-newer-data"], 0, &[])?;
+        cluster.machine.wait_until_stopped(STOP_TIMEOUT)?;
+        cluster.await_status("the machine to come back", |_| true)?;
+        await_secret(cluster)?;
+        let list: serde_json::Value =
+            cluster.query(&["get", "--raw=/api/v1/namespaces/default/configmaps"])?.parse()?;
+        ensure!(list.to_string().contains("after-restore") == has_config_map, "after {snapshot}: {list}");
+        let next = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().parse::<u64>()?;
+        ensure!(next > std::mem::replace(&mut revision, next), "the revision went back to {next}");
+    }
+    Ok(())
 }
 
 /// Takes a backup of the founder, and returns a volume that has it decrypted.

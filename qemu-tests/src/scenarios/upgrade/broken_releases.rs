@@ -64,7 +64,7 @@ const CONTROL_PLANE_FAULTS: [(Fault, &str); 3] = [
 fn try_faults(cluster: &mut UpgradeCluster, faults: &[Fault]) -> Vec<Result<()>> {
     (2..)
         .zip(faults)
-        .map(|(build, fault)| check_condemnation(cluster, build, *fault, &["--hold=5", "--timeout=60"]))
+        .map(|(build, fault)| check_condemnation(cluster, build, *fault, &["--hold=5", "--timeout=100"]))
         .collect()
 }
 
@@ -100,7 +100,7 @@ pub(super) fn check_control_plane(env: &mut TestEnvironment) -> Result<()> {
     cluster.start_pod("web", "exec sleep 86400")?;
     let mut results: Vec<_> = (2..)
         .zip(CONTROL_PLANE_FAULTS)
-        .map(|(build, (fault, hold))| check_condemnation(cluster, build, fault, &[hold, "--timeout=150"]))
+        .map(|(build, (fault, hold))| check_condemnation(cluster, build, fault, &[hold, "--timeout=240"]))
         .collect();
     results.push(check_dns_that_was_broken_before(cluster));
     join_failures(results)

@@ -3,6 +3,7 @@
 mod backup;
 mod broken_releases;
 mod cluster;
+mod day_two;
 mod from_released;
 mod good_releases;
 mod load;
@@ -114,8 +115,14 @@ pub const SCENARIOS: &[Scenario] = &[
     define(
         "A backup brings a cluster back on a new machine, and a snapshot repairs its etcd",
         1,
-        Schedule::Extra(7),
+        Schedule::Extra(9),
         backup::check_new_hardware,
+    ),
+    define(
+        "Day two: policies, crash loops, clocks, name servers, a deleted Node and a full disk lead to no dead end",
+        2,
+        Schedule::LongRunsOnly,
+        day_two::check_events,
     ),
     define_rollouts(
         "Cluster upgrade: five machines take a build in order under load, and wait for a lost control plane",

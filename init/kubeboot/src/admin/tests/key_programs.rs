@@ -9,12 +9,13 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::known_clusters::format_fingerprint;
+use protocol::admin::maintenance::RECIPIENT_KEY_TYPES;
 use protocol::admin::objects::AdminObject;
 use protocol::admin::private_key_file::SshPrivateKey;
 
 use crate::admin::tests::workers::{TestWorker, make_admin_object};
 use crate::admin::tests::*;
-use crate::etcd::backup::{RECIPIENT_KEY_TYPES, encrypt_file};
+use crate::etcd::backup::encrypt_stream;
 use crate::server::tests::real::TestProcess;
 
 const PASSPHRASE: &str = "grüner Tee";
@@ -118,8 +119,9 @@ fn every_key_administers_from_its_file_and_the_agent_and_opens_backups() {
         desk.expect(&format!("$KUBEBOOT --node {} status", desk.0.address), &[], 0, "the worker w-1");
         assert_eq!(RECIPIENT_KEY_TYPES.contains(&key.kind), !command.contains("ecdsa"));
         if RECIPIENT_KEY_TYPES.contains(&key.kind) {
-            encrypt_file("age", &[key.text()], &desk.path("backup"), |mut input| Ok(input.write_all(b"snapshot")?))
-                .unwrap();
+            let mut file = File::create(desk.path("backup")).unwrap();
+            let save = |part: &[u8]| file.write_all(part).map_err(crate::sys::error::HostError::from);
+            encrypt_stream("age".as_ref(), &[key.text()], |mut input| Ok(input.write_all(b"snapshot")?), save).unwrap();
             desk.expect("age --decrypt --identity key backup", &[passphrase], 0, "snapshot");
         }
     }

@@ -1,6 +1,7 @@
 //! `kubeboot status`: shows what this machine is, whether it is healthy, and with `--why` where each setting came from.
 
 mod text;
+mod upkeep;
 
 use model::certificates::expiry::CertificateStatus;
 use model::cluster_upgrade::object::UpgradeObject;
@@ -35,7 +36,7 @@ use crate::{node, renewal};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  kubeboot status\n  kubeboot --node 10.0.0.10 status\n  kubeboot status --why\n  kubeboot status --output json | jq .checks\n\n\
-    Exit status: 0 when every health check passes, 1 when one does not or the role is not set up, 4 when stored state is damaged,\n\
+    Exit status: 0 when every check passes, 1 when one does not or the role is not set up, 4 when stored state is damaged,\n\
     6 when the machine has no role yet."
 )]
 pub struct Args {
@@ -81,6 +82,8 @@ struct Status {
     node: Option<NodeStatus>,
     /// The current results of the health checks; empty before the node is configured.
     checks: Vec<HealthCheckResult>,
+    /// The checks of what runs out or drifts, such as the disk and etcd's quota.
+    upkeep: Vec<HealthCheckResult>,
     /// On a worker: the state of each API server according to the balancer.
     #[serde(skip_serializing_if = "Option::is_none")]
     balancer: Option<BalancerView>,
@@ -137,7 +140,9 @@ fn choose_exit_code(status: &Status) -> Exit {
     match status.state {
         MachineState::NoRole => Exit::NoRole,
         MachineState::Damaged => Exit::Damaged,
-        MachineState::Node if health::all_pass(&status.checks) => Exit::Success,
+        MachineState::Node if health::all_pass(&status.checks) && status.upkeep.iter().all(|it| it.pass) => {
+            Exit::Success
+        }
         MachineState::Starting | MachineState::NotSetUp | MachineState::Node => Exit::Failure,
     }
 }
@@ -151,6 +156,7 @@ fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
         cluster_upgrade: Vec::new(),
         node: None,
         checks: Vec::new(),
+        upkeep: Vec::new(),
         balancer: read_file(root, paths::BALANCER_VIEW).and_then(|bytes| serde_json::from_slice(&bytes).ok()),
         control_planes: Vec::new(),
         unenforced_network_policies: Vec::new(),
@@ -242,6 +248,7 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         }
     }
     (status.certificates, status.now) = renewal::list_certificates(root, this_node);
+    status.upkeep = upkeep::run_checks(root, this_node, (&status.certificates, status.now), is_api_silent);
     if with_settings {
         status.settings = describe_settings(&this_node.settings, &this_node.pinned.origins);
     }

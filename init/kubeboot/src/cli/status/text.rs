@@ -12,9 +12,9 @@ use crate::cli::status::{MachineState, Status};
 pub(super) fn format_status(status: &Status) -> String {
     let mut out = String::new();
     out += &format_summary(status);
-    if !status.checks.is_empty() {
-        out += "\nHEALTH\n";
-        for check in &status.checks {
+    for (title, checks) in [("HEALTH", &status.checks), ("UPKEEP", &status.upkeep)] {
+        out.extend((!checks.is_empty()).then(|| format!("\n{title}\n")));
+        for check in checks {
             out += &format!("  {} {:<12} {}\n", if check.pass { "ok  " } else { "FAIL" }, check.check, check.observed);
         }
     }
@@ -83,6 +83,9 @@ fn format_summary(status: &Status) -> String {
             let healthy = match (status.checks.is_empty(), failing) {
                 _ if status.state == MachineState::Damaged => "stored state is damaged: see the last error".to_owned(),
                 (true, _) => "not configured at this boot".to_owned(),
+                (false, 0) if status.upkeep.iter().any(|check| !check.pass) => {
+                    "Ready, but it needs an admin: see UPKEEP".to_owned()
+                }
                 (false, 0) => "Ready: every health check passes".to_owned(),
                 (false, count) => format!("not Ready: {count} of {} health checks fail", status.checks.len()),
             };
@@ -123,7 +126,7 @@ fn format_certificate(certificate: &CertificateStatus, now: u64) -> String {
                 ValidityState::Expired => "EXPIRED".to_owned(),
             };
             let renewal = match (certificate.authority, certificate.renew_at) {
-                (true, _) => ", an authority: renewed by hand".to_owned(),
+                (true, _) => ", an authority".to_owned(),
                 (false, Some(renew_at)) if renew_at > now => {
                     format!(", renewed in {} days", (renew_at - now) / (24 * 60 * 60))
                 }
@@ -224,6 +227,7 @@ mod tests {
                 server: "https://192.0.2.10:6443".into(),
             }),
             checks: vec![build_result("api", true, "ready"), build_result("dns", false, "no ready endpoint")],
+            upkeep: vec![build_result("disk", false, "/var has 900 MiB free")],
             balancer: Some(BalancerView {
                 format: BalancerView::FORMAT_VERSION,
                 servers: vec![
@@ -291,6 +295,7 @@ mod tests {
             slots: Some(Slots::default()),
             node: None,
             checks: vec![],
+            upkeep: vec![],
             balancer: None,
             control_planes: vec![],
             unenforced_network_policies: vec![],

@@ -33,7 +33,7 @@ use crate::sys::files;
 use crate::upgrade::observer::TrialObserver;
 use crate::upgrade::probe_pod::ProbePod;
 
-const CHECKS: [&str; 5] = ["program/containerd", "api", "kubelet", "dns", "new-pod"];
+const CHECKS: [&str; 6] = ["program/containerd", "api", "kubelet", "dns", "new-pod", "pod/addon"];
 /// In seconds.
 pub const BOOT_TIME: u64 = 50;
 pub const DRAIN_TIME: u64 = 100;
@@ -42,6 +42,8 @@ const MAX_TASKS: usize = 30;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Fault {
     Check(&'static str),
+    /// A workload of `kube-system` is no longer on the node.
+    WorkloadGone,
     /// The program exits once a second.
     Crash(&'static str),
     /// The check `api` fails because of it.
@@ -105,6 +107,15 @@ impl FakeSystem {
 
     /// Runs the supervisor, through reboots, until it is idle or has to wait. The script's time starts at 0.
     pub fn supervise(self: &Rc<Self>, script: impl Fn(&Moment) -> Option<Fault> + 'static) -> Result<(), String> {
+        self.supervise_through_waits(script, 0)
+    }
+
+    /// Does the same, but goes on after this many waits.
+    pub fn supervise_through_waits(
+        self: &Rc<Self>,
+        script: impl Fn(&Moment) -> Option<Fault> + 'static,
+        mut waits: u32,
+    ) -> Result<(), String> {
         *self.script.borrow_mut() = Box::new(script);
         self.second.set(0);
         self.actions.take();
@@ -114,6 +125,10 @@ impl FakeSystem {
             match catch_unwind(AssertUnwindSafe(|| supervisor.run_next_task())) {
                 Ok(Ok(true)) if !self.is_rebooting.take() => continue,
                 Ok(Ok(true)) => {}
+                Ok(Err(_)) if waits > 0 => {
+                    waits -= 1;
+                    continue;
+                }
                 Ok(result) => return result.map(drop).map_err(|error| error.to_string()),
                 Err(panic) if panic.is::<PowerCut>() => {}
                 Err(panic) => resume_unwind(panic),
@@ -210,8 +225,9 @@ impl System for Rc<FakeSystem> {
             }
             _ => "",
         };
-        let run = |check| if check == failing { Err("no answer".to_owned()) } else { Ok(String::new()) };
-        CHECKS.map(|check| HealthCheckResult::new(check, run(check))).into()
+        let run = |check: &str| if check == failing { Err("no answer".to_owned()) } else { Ok(String::new()) };
+        let count = CHECKS.len() - usize::from(self.find_fault() == Some(Fault::WorkloadGone));
+        CHECKS[..count].iter().map(|check| HealthCheckResult::new(*check, run(check))).collect()
     }
 
     fn collect_crashes(&self, _: &mut TrialObserver) -> Vec<Crash> {

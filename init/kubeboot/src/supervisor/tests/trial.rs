@@ -116,6 +116,32 @@ fn fault_that_the_old_release_shares_gives_no_verdict() {
 }
 
 #[test]
+fn slow_machine_that_just_misses_the_timeout_condemns_nothing() {
+    // The new release needs more than 240 s, and the committed one 230 s.
+    let node = upgrade(LIVE, |at| (at.second > 0 && at.second < 240 + 230).then_some(Fault::Check("kubelet")));
+    assert_outcome(&node, "trial suspect pending trial committed", "");
+}
+
+#[test]
+fn workload_that_is_deleted_during_the_return_condemns_nothing() {
+    let node = upgrade(LIVE, |at| match at.second {
+        0 => None,
+        ..=240 if at.is_new => Some(Fault::Check("pod/addon")),
+        _ => Some(Fault::WorkloadGone),
+    });
+    assert_outcome(&node, "trial suspect pending trial committed", "");
+}
+
+#[test]
+fn repeated_trial_does_not_wait_for_ever() {
+    let node = request(Role::Worker, LIVE);
+    let waited = node.supervise_through_waits(|at| (at.second > 5).then_some(Fault::Check("pod/addon")), 10);
+    assert_eq!(waited, Ok(()));
+    let reason = "pod/addon: the node is less healthy than before the first trial";
+    assert_outcome(&node, "trial suspect pending staged", reason);
+}
+
+#[test]
 fn power_cut_gives_no_verdict() {
     let node = upgrade(LIVE, |at| (at.second == 59).then_some(Fault::PowerCut));
     assert_outcome(&node, "trial pending trial committed", "");

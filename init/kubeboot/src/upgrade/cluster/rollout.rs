@@ -11,6 +11,7 @@ use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::upgrade::cluster::store;
+use crate::upgrade::ended_pods::list_ended_pods;
 use crate::upgrade::requests;
 use crate::upgrade::requests::OpenSource;
 use model::certificates::UnixSeconds;
@@ -55,6 +56,11 @@ impl RolloutRequest {
             let pods =
                 select_pods_to_evict(&api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", step.node))?);
             step.moving_pods = Some(pods.iter().map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect());
+        }
+        let mut live: Vec<_> = plan.steps.iter_mut().filter(|step| !step.drains && !step.reboots).collect();
+        let ended = if live.is_empty() { Vec::new() } else { list_ended_pods(&api, None)? };
+        for (node, pod) in ended {
+            live.iter_mut().filter(|step| step.node == node).take(1).for_each(|step| step.ended_pods.push(pod.clone()));
         }
         Ok((RolloutRequest { api, release: release.clone(), options }, plan))
     }

@@ -1,6 +1,7 @@
 //! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::paging::collect_items;
 use crate::api_client::{ApiClient, ApiError};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
@@ -12,9 +13,6 @@ use model::upgrade::UpgradeOptions;
 use serde_json::json;
 
 const MAX_UPDATE_ATTEMPTS: usize = 8;
-/// Pages of this many Nodes stay below the limit of a response, even if each has all the annotations that it may.
-const PAGE_LENGTH: usize = 100;
-const MAX_PAGES: usize = 200;
 
 pub fn read_object(api: &ApiClient) -> Result<UpgradeObject, HostError> {
     UpgradeObject::from_config_map(&api.get_optional(object::PATH)?.unwrap_or_default()).map_err(HostError::unexpected)
@@ -44,16 +42,8 @@ pub fn update_object<T, E>(
 
 /// Lists the nodes that have this label, or all.
 pub fn list_nodes(api: &ApiClient, label: &str) -> Result<Vec<ClusterNode>, HostError> {
-    let (mut nodes, mut token) = (Vec::new(), String::new());
-    for _ in 0..MAX_PAGES {
-        let page = api.get(&format!("/api/v1/nodes?labelSelector={label}&limit={PAGE_LENGTH}&continue={token}"))?;
-        nodes.extend(page["items"].as_array().into_iter().flatten().map(ClusterNode::from_json));
-        token = page["metadata"]["continue"].as_str().unwrap_or_default().to_owned();
-        if token.is_empty() {
-            return Ok(nodes);
-        }
-    }
-    Err(HostError::unexpected(format!("the cluster has more than {} nodes", nodes.len())))
+    let path = format!("/api/v1/nodes?labelSelector={label}");
+    collect_items(|path| api.get(path), &path, |node| Some(ClusterNode::from_json(node)))
 }
 
 /// Reads the nodes with these names, as far as they exist.

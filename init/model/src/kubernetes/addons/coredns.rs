@@ -1,6 +1,8 @@
 //! CoreDNS: kubeadm's objects (`k8s.io/kubernetes/cmd/kubeadm/app/phases/addons/dns`). The program comes from the
 //! active release, as for all of kubeboot's pods.
 
+pub mod upkeep;
+
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
@@ -11,6 +13,10 @@ use crate::settings::Settings;
 
 /// Its name in the setting `addons`.
 pub const NAME: &str = "coredns";
+
+/// The admin's ConfigMap, and where the pods have its files. k3s and AKS have the same name and the same endings.
+const CUSTOM_CONFIG_MAP: &str = "coredns-custom";
+const CUSTOM_FOLDER: &str = "/etc/coredns-custom";
 
 /// Builds the objects. They forward queries only if there are name servers: without one to forward to, CoreDNS
 /// would not start.
@@ -79,7 +85,9 @@ fn build_config_map(settings: &Settings, has_name_servers: bool) -> Value {
     loop
     reload
     loadbalance
+    import {CUSTOM_FOLDER}/*.override
 }}
+import {CUSTOM_FOLDER}/*.server
 "
     );
     json!({
@@ -124,7 +132,8 @@ fn build_deployment(node_count: usize) -> Value {
         "spec": {
             // A second replica on the same node would be lost with it.
             "replicas": node_count.clamp(1, 2),
-            "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1}},
+            // A lone replica stays until its successor is ready.
+            "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": usize::from(node_count > 1)}},
             "selector": {"matchLabels": {"k8s-app": "kube-dns"}},
             "template": {"metadata": {"labels": {"k8s-app": "kube-dns"}}, "spec": build_pod_spec()},
         },
@@ -200,12 +209,14 @@ fn build_pod_spec() -> Value {
             },
             "volumeMounts": [
                 {"name": "config-volume", "mountPath": "/etc/coredns", "readOnly": true},
+                {"name": "custom", "mountPath": CUSTOM_FOLDER, "readOnly": true},
                 {"name": "kubeboot-slot", "mountPath": paths::RELEASE_MOUNT, "readOnly": true},
             ],
         }],
         "dnsPolicy": "Default",
         "volumes": [
             {"name": "config-volume", "configMap": {"name": NAME, "items": [{"key": "Corefile", "path": "Corefile"}]}},
+            {"name": "custom", "configMap": {"name": CUSTOM_CONFIG_MAP, "optional": true}},
             {"name": "kubeboot-slot", "hostPath": {"path": paths::RELEASE_MOUNT, "type": "Directory"}},
         ],
     })

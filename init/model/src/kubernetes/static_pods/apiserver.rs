@@ -8,8 +8,7 @@ use crate::settings::url_has_credentials;
 pub(super) const NAME: &str = "kube-apiserver";
 
 /// Files that the API server reads only when it starts. It reloads the other certificates and keys.
-pub(super) const STARTUP_FILES: &[&str] =
-    &["/etc/kubernetes/pki/sa.pub", "/etc/kubernetes/pki/apiserver-kubelet-client.crt"];
+pub(super) const STARTUP_FILES: &[&str] = &["/etc/kubernetes/pki/sa.pub"];
 
 pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
     let address = context.node.address;

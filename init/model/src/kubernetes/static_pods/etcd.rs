@@ -1,5 +1,6 @@
 //! The static pod of etcd (`etcd --help`; kubeadm's `phases/etcd/local.go`).
 
+use crate::etcd::upkeep::choose_quota;
 use crate::etcd::{CLIENT_PORT, PEER_PORT};
 use crate::kubernetes::static_pods::{Mount, Probes, StaticPod};
 use crate::kubernetes::{RenderContext, format_endpoint};
@@ -45,6 +46,7 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
         ("peer-client-cert-auth", "true".to_owned()),
         ("peer-key-file", pki("peer.key")),
         ("peer-trusted-ca-file", pki("ca.crt")),
+        ("quota-backend-bytes", choose_quota(context.var_bytes).to_string()),
         ("snapshot-count", "10000".to_owned()),
         ("tls-min-version", "TLS1.3".to_owned()),
         ("trusted-ca-file", pki("ca.crt")),

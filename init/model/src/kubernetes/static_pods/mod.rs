@@ -163,6 +163,8 @@ impl StaticPod {
         if let Some(memory) = self.memory_request {
             requests["memory"] = json!(memory);
         }
+        // etcd answers no probe while it defragments, which takes minutes for a large database.
+        let failed_probes = if self.name == etcd::NAME { 60 } else { 8 };
         let mut container = json!({
             "name": self.name,
             "image": PAUSE_IMAGE,
@@ -176,7 +178,7 @@ impl StaticPod {
                 "readOnlyRootFilesystem": true,
             },
             "startupProbe": self.probes.probe(self.probes.liveness_path, 2, STARTUP_TIMEOUT_SECONDS / 2),
-            "livenessProbe": self.probes.probe(self.probes.liveness_path, 10, 8),
+            "livenessProbe": self.probes.probe(self.probes.liveness_path, 10, failed_probes),
             "volumeMounts": mounts.iter().map(|mount| mount.volume_mount()).collect::<Vec<_>>(),
         });
         // A restarted kubelet skips the startup probe of a running container, and would kill one that starts slowly.

@@ -26,9 +26,29 @@ pub(super) fn check_agent_reacts_to_changes(machine: &ControlPlaneMachine) {
         coredns["spec"]["replicas"] == 2
     });
 
+    check_admins_changes_to_coredns_stay(machine);
+
     check_token_is_deleted_at_its_expiry(machine);
     // After a failed watch the agent polls, which would pass the checks above.
     assert_eq!(machine.log_lines().iter().find(|line| line.contains("a watch starts again")), None);
+}
+
+/// Changes the Deployment as `kubectl edit` does. The agent takes the image back, but not the replicas or the memory.
+fn check_admins_changes_to_coredns_stay(machine: &ControlPlaneMachine) {
+    let path = model::kubernetes::addons::coredns::upkeep::DEPLOYMENT_PATH;
+    let (mut coredns, container) = (machine.api.get(path).unwrap(), "/spec/template/spec/containers/0");
+    coredns["spec"]["replicas"] = json!(5);
+    coredns.pointer_mut(container).unwrap()["image"] = json!("other");
+    coredns.pointer_mut(container).unwrap()["resources"]["limits"]["memory"] = json!("1Gi");
+    machine.api.put(&format!("{path}?fieldManager=kubectl-edit"), &coredns).unwrap();
+    assert!(machine.api.delete("/api/v1/nodes/w-1").unwrap());
+    await_object(machine, path, |coredns| coredns.pointer(container).unwrap()["image"] != "other");
+    let coredns = machine.api.get(path).unwrap();
+    let resources = json!({"limits": {"memory": "1Gi"}, "requests": {"cpu": "100m", "memory": "70Mi"}});
+    assert_eq!(
+        (&coredns["spec"]["replicas"], &coredns.pointer(container).unwrap()["resources"]),
+        (&json!(5), &resources)
+    );
 }
 
 fn await_object(machine: &ControlPlaneMachine, path: &str, is_expected: impl Fn(&Value) -> bool) {

@@ -1,0 +1,55 @@
+//! Looks after etcd, in a thread of its own: a defragmentation takes long, and a full etcd must get its room back even
+//! if no API server starts on it.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use model::etcd::snapshots::is_snapshot_due;
+use model::kubernetes::select_loopback_address;
+use tracing::info;
+
+use crate::etcd::{EtcdClient, format_client_url, snapshots, upkeep};
+use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, runtime, supervise, wait};
+use crate::upgrade::cluster::store::find_lease_holder;
+use crate::upgrade::supervisor_channel::read_release_status;
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause after a step that failed, such as a defragmentation on a full disk. Each attempt stops a member.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The most steps of one round: one for each of seven members, and the alarms.
+const MAX_STEPS: usize = 8;
+
+pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode) -> io::Result<()> {
+    let (root, this_node) = (root.clone(), this_node.clone());
+    runtime::spawn_thread("etcd", move || {
+        let mut pause = ROUND_INTERVAL;
+        let run = || {
+            wait::sleep(std::mem::replace(&mut pause, RETRY_INTERVAL));
+            run_round(&root, &this_node)?;
+            pause = ROUND_INTERVAL;
+            Ok(ControlFlow::Continue(()))
+        };
+        supervise::run_with_restarts(run, |reason| info!("etcd's upkeep has failed, and is repeated: {reason}"));
+    })
+}
+
+fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    let client = EtcdClient::new(root, &format_client_url(select_loopback_address(this_node.node.address)))?;
+    // The health checks report a member that does not answer.
+    let Ok(status) = client.read_status() else { return Ok(()) };
+    let is_upgrading =
+        || find_lease_holder(root, this_node).is_some() || read_release_status(root).is_ok_and(|it| !it.is_settled());
+    let mut steps = (0..MAX_STEPS).map(|_| upkeep::take_upkeep_step(root, &client, is_upgrading));
+    let last_step = steps.find(|step| !matches!(step, Ok(Some(_)))).transpose();
+    // Snapshots of damaged data would displace those from before the damage.
+    let (existing, born) = (snapshots::list_snapshot_files(root), this_node.cluster.bootstrapped_at);
+    if !status.is_corrupt && is_snapshot_due(&existing, born, clock::unix_seconds()) {
+        let name = snapshots::take_scheduled_snapshot(root, &this_node.node).context("take a scheduled snapshot")?;
+        info!("took the snapshot {name} of etcd");
+    }
+    last_step.map(drop)
+}

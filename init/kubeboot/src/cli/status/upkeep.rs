@@ -1,0 +1,42 @@
+//! Observes what the checks of [`model::health::upkeep`] judge.
+
+use model::certificates::UnixSeconds;
+use model::certificates::expiry::CertificateStatus;
+use model::health::{HealthCheckResult, parse_node, upkeep};
+use model::kubernetes::containerd::CNI_CONFIG_DIR;
+use model::kubernetes::select_loopback_address;
+
+use crate::etcd::{EtcdClient, format_client_url};
+use crate::machine::disk::measure_disk_space;
+use crate::node::ThisNode;
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
+
+/// Leaves out what can't be observed. The health checks report a program that does not answer.
+pub(super) fn run_checks(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    (certificates, now): (&[CertificateStatus], UnixSeconds),
+    is_api_silent: bool,
+) -> Vec<HealthCheckResult> {
+    let is_control_plane = this_node.is_control_plane();
+    let results = [
+        ("disk", measure_disk_space(root).ok().map(|disk| upkeep::check_disk(disk, is_control_plane))),
+        ("etcd-space", is_control_plane.then(|| check_etcd(root, this_node)).flatten()),
+        ("authorities", upkeep::check_authorities(certificates, now)),
+        ("registration", (!is_api_silent).then(|| check_registration(root, this_node)).flatten()),
+    ];
+    results.into_iter().filter_map(|(check, result)| Some(HealthCheckResult::new(check, result?))).collect()
+}
+
+fn check_etcd(root: &SystemRoot, this_node: &ThisNode) -> Option<Result<String, String>> {
+    let url = format_client_url(select_loopback_address(this_node.node.address));
+    Some(EtcdClient::new(root, &url).and_then(|client| client.read_status_quickly()).ok()?.check())
+}
+
+fn check_registration(root: &SystemRoot, this_node: &ThisNode) -> Option<Result<String, String>> {
+    let file = files::list_directory(&root.path(CNI_CONFIG_DIR)).ok()?.pop()?;
+    let (config, name) = (files::read_optional(&file).ok()??, &this_node.node.name);
+    let node = this_node.api_client(root).ok()?.get_optional(&format!("/api/v1/nodes/{name}")).ok()?;
+    Some(upkeep::check_registration(name, node.as_ref().map(parse_node).as_ref(), &String::from_utf8_lossy(&config)))
+}

@@ -1,0 +1,112 @@
+//! Reads a snapshot from a member's JSON gateway. Unlike etcdctl it tells the length first, so a backup's archive can
+//! be sent without a copy on the disk.
+
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use model::etcd::CLIENT_PORT;
+use model::kubernetes::select_loopback_address;
+use model::plan::record::NodeIdentity;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::etcd::{EtcdClient, format_client_url};
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::tcp::check_port;
+use crate::sys::wait;
+
+/// How long a member that listens may take to answer.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// A message has 32 KiB of the database.
+const MAX_LINE_LENGTH: u64 = 4 << 20;
+const DIGEST_LENGTH: u64 = 32;
+
+/// The bytes of a snapshot: the database, and then its SHA-256. Reading fails unless that digest is right.
+pub struct SnapshotStream {
+    pub length: u64,
+    lines: Box<dyn BufRead + Send>,
+    chunk: Cursor<Vec<u8>>,
+    /// The bytes of the database that no message has brought yet.
+    remaining: u64,
+    /// None once the digest has arrived.
+    hasher: Option<Sha256>,
+}
+
+impl SnapshotStream {
+    /// Asks this machine's member, which needs no quorum. `timeout` limits the whole transfer.
+    pub fn open(root: &SystemRoot, node: &NodeIdentity, timeout: Duration) -> Result<Self, HostError> {
+        let address = select_loopback_address(node.address);
+        check_port((address, CLIENT_PORT).into()).map_err(HostError::unexpected).context("etcd does not run")?;
+        let client = EtcdClient::new(root, &format_client_url(address))?;
+        let request = || client.api.post_for_stream("/v3/maintenance/snapshot", timeout).map_err(|it| it.to_string());
+        let response = wait::wait_until("etcd to answer", START_TIMEOUT, Duration::from_secs(1), request)?;
+        Self::from_lines(Box::new(BufReader::new(response))).context("read etcd's snapshot")
+    }
+
+    fn from_lines(mut lines: Box<dyn BufRead + Send>) -> io::Result<Self> {
+        let (blob, remaining) = read_message(&mut lines)?;
+        let length = remaining.saturating_add(blob.len() as u64 + DIGEST_LENGTH);
+        let hasher = Some(Sha256::new_with_prefix(&blob));
+        Ok(SnapshotStream { length, lines, chunk: Cursor::new(blob), remaining, hasher })
+    }
+}
+
+impl Read for SnapshotStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let is_used_up = self.chunk.position() == self.chunk.get_ref().len() as u64;
+        if is_used_up && let Some(hasher) = &mut self.hasher {
+            let (blob, remaining) = read_message(&mut self.lines)?;
+            if self.remaining == 0 && hasher.clone().finalize()[..] == blob[..] {
+                self.hasher = None;
+            } else if !blob.is_empty() && self.remaining.checked_sub(blob.len() as u64) == Some(remaining) {
+                hasher.update(&blob);
+            } else {
+                return Err(io::Error::other("etcd's snapshot does not have the length and the digest that it names"));
+            }
+            (self.chunk, self.remaining) = (Cursor::new(blob), remaining);
+        }
+        self.chunk.read(buffer)
+    }
+}
+
+/// Returns the bytes of a `SnapshotResponse`, and how many of the database follow.
+fn read_message(lines: &mut dyn BufRead) -> io::Result<(Vec<u8>, u64)> {
+    let mut line = Vec::new();
+    lines.take(MAX_LINE_LENGTH).read_until(b'\n', &mut line)?;
+    let message: Value = serde_json::from_slice(&line).unwrap_or_default();
+    let blob = message["result"]["blob"].as_str().and_then(|blob| STANDARD.decode(blob).ok()).ok_or_else(|| {
+        let reason = message["error"]["message"].as_str().unwrap_or("no reason was given");
+        io::Error::other(format!("etcd's snapshot ends early: {reason}"))
+    })?;
+    let remaining = message["result"]["remaining_bytes"].as_str().and_then(|count| count.parse().ok());
+    Ok((blob, remaining.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::etcd::snapshot_stream::*;
+
+    fn read(messages: &[(&[u8], u64)]) -> io::Result<Vec<u8>> {
+        let line = |(blob, remaining): &(&[u8], u64)| {
+            json!({"result": {"blob": STANDARD.encode(blob), "remaining_bytes": remaining.to_string()}}).to_string()
+        };
+        let text = messages.iter().map(line).collect::<Vec<_>>().join("\n");
+        let (mut stream, mut bytes) = (SnapshotStream::from_lines(Box::new(Cursor::new(text)))?, Vec::new());
+        assert_eq!(stream.read_to_end(&mut bytes)? as u64, stream.length);
+        Ok(bytes)
+    }
+
+    #[test]
+    fn only_a_whole_snapshot_is_read_to_its_end() {
+        let digest = &Sha256::digest(b"database")[..];
+        assert_eq!(read(&[(b"data", 4), (b"base", 0), (digest, 0)]).unwrap(), [b"database", digest].concat());
+        assert!(read(&[(b"data", 4), (b"base", 0)]).unwrap_err().to_string().contains("ends early"));
+        assert!(read(&[(b"data", 4), (b"bass", 0), (digest, 0)]).is_err());
+        assert!(read(&[(b"data", 4), (b"", 4), (b"base", 0), (digest, 0)]).is_err());
+    }
+}

@@ -1,0 +1,87 @@
+//! Checks of what runs out or drifts in a node's later life. They make `kubeboot status` fail and name the fix, but no
+//! boot and no trial waits for them: the node still works, and no release is the cause.
+
+use crate::certificates::expiry::CertificateStatus;
+use crate::certificates::{DAY, UnixSeconds};
+use crate::health::ObservedNode;
+use crate::preflight::format_size;
+use crate::upgrade::surroundings::DiskSpace;
+
+/// An authority with less time left is near its end.
+const AUTHORITY_WARNING_TIME: u64 = 365 * DAY;
+
+/// Fails a quarter above the reserve. The kubelet deletes unused images before that, at 15 %.
+pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Result<String, String> {
+    let state = format!("/var has {} free of {}", format_size(disk.available), format_size(disk.total));
+    if disk.available >= disk.reserve() / 4 * 5 {
+        return Ok(state);
+    }
+    let snapshots = if is_control_plane { " or snapshots (kubeboot etcd delete)" } else { "" };
+    Err(format!(
+        "{state}; below {}, pods are evicted and upgrades refused. Fix: enlarge the disk and restart the machine, or \
+         delete pods{snapshots}",
+        format_size(disk.reserve())
+    ))
+}
+
+/// Checks the authority that ends first. None if there is none among the certificates.
+pub fn check_authorities(certificates: &[CertificateStatus], now: UnixSeconds) -> Option<Result<String, String>> {
+    let authorities = certificates.iter().filter(|certificate| certificate.authority);
+    let (end, name) = authorities.filter_map(|it| Some((it.validity?.not_after, &it.name))).min()?;
+    let left = end.saturating_sub(now);
+    let state = format!("the first authority, {name}, ends in {} days", left / DAY);
+    let fix = "correct the clock if it is wrong. Otherwise move the workloads to a new cluster before then";
+    Some(if left >= AUTHORITY_WARNING_TIME { Ok(state) } else { Err(format!("{state}. Fix: {fix}")) })
+}
+
+/// Checks that new pods get addresses which the cluster routes to this node. `cni_config` is what containerd made of
+/// its template, which it does once at each boot. `node` is none if the API has no Node of this name.
+pub fn check_registration(name: &str, node: Option<&ObservedNode>, cni_config: &str) -> Result<String, String> {
+    let fix = format!("Fix: kubeboot node reboot {name} --without-drain");
+    let Some(node) = node else { return Err(format!("the Node {name} was deleted while its machine ran. {fix}")) };
+    match node.pod_cidrs.iter().find(|block| !cni_config.contains(&format!("\"{block}\""))) {
+        Some(block) => Err(format!("{name} was registered again with {block}, but its pods use the old block. {fix}")),
+        None => Ok(format!("the pods of {name} use the block of its Node")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::certificates::Validity;
+    use crate::health::upkeep::*;
+
+    #[test]
+    fn disk_fails_before_pods_are_evicted() {
+        let passes = |mebibytes: u64, total: u64| {
+            check_disk(DiskSpace { available: mebibytes << 20, total: total << 30 }, true).is_ok()
+        };
+        assert_eq!([passes(1300, 6), passes(1200, 6)], [true, false]);
+        assert_eq!([passes(15 << 10, 100), passes(12 << 10, 100)], [true, false]);
+    }
+
+    #[test]
+    fn authority_fails_a_year_before_its_end() {
+        let describe = |name: &str, days, authority| CertificateStatus {
+            name: name.into(),
+            path: String::new(),
+            validity: Some(Validity::starting(0, days * DAY)),
+            standing: None,
+            authority,
+            renew_at: None,
+        };
+        let certificates = [describe("leaf", 7, false), describe("late", 3650, true), describe("etcd-ca", 400, true)];
+        assert!(check_authorities(&certificates, 0).unwrap().is_ok());
+        assert!(check_authorities(&certificates, 40 * DAY).unwrap().unwrap_err().contains("etcd-ca, ends in 360 days"));
+        assert_eq!(check_authorities(&certificates[..1], 0), None);
+    }
+
+    #[test]
+    fn deleted_node_and_another_block_need_a_reboot() {
+        let config = r#"{"subnet": "10.244.1.0/24"}"#;
+        let with_block = |block: &str| ObservedNode { pod_cidrs: vec![block.into()], ..ObservedNode::default() };
+        assert!(check_registration("w", Some(&with_block("10.244.1.0/24")), config).is_ok());
+        for node in [None, Some(&with_block("10.244.2.0/24"))] {
+            assert!(check_registration("w", node, config).unwrap_err().ends_with("node reboot w --without-drain"));
+        }
+    }
+}
