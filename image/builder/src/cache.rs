@@ -15,6 +15,8 @@ use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use crate::signing_keys::KeyLocation;
+
 mod digest;
 
 /// Name of the stamp file in an entry. An entry without one was not finished. The file's modification time is the time
@@ -29,6 +31,8 @@ const RECENT_USE_PERIOD: Duration = Duration::from_secs(2 * 60 * 60);
 #[derive(Debug, Clone)]
 pub struct Cache {
     root: PathBuf,
+    /// The keys that sign what is built here. Only a test's cache contains them.
+    signing_keys: KeyLocation,
 }
 
 /// How an existing entry is verified before it is used.
@@ -62,7 +66,8 @@ impl Cache {
             (_, Some(home)) if !home.is_empty() => PathBuf::from(home).join(".cache"),
             _ => anyhow::bail!("Cannot choose a cache folder: neither XDG_CACHE_HOME nor HOME is set"),
         };
-        Self::at(base.join("kubeboot"))
+        let cache = Self::at(base.join("kubeboot"))?;
+        Ok(Self { signing_keys: KeyLocation::from_environment().unwrap_or(cache.signing_keys), root: cache.root })
     }
 
     /// Opens a cache in `root`. Creates the directory if it is missing.
@@ -71,7 +76,11 @@ impl Cache {
     /// The directory cannot be created.
     pub fn at(root: PathBuf) -> Result<Self> {
         fs::create_dir_all(&root).with_context(|| format!("Cannot create the cache folder {}", root.display()))?;
-        Ok(Self { root })
+        Ok(Self { signing_keys: KeyLocation::at(root.join("keys")), root })
+    }
+
+    pub(crate) fn signing_keys(&self) -> &KeyLocation {
+        &self.signing_keys
     }
 
     /// The cache directory itself.

@@ -13,6 +13,7 @@ use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
 use crate::kubeboot_binary::{BuildProfile, build_kubeboot};
 use crate::progress::Progress;
 use crate::release::{OS_LEVELS, ReleaseInputs, build_release};
+use crate::sbom::{self, DebianPackages};
 use crate::signing_keys::SigningKeyStore;
 use crate::tools_tree::ToolsTree;
 use crate::{command, debian_mirrors, pe};
@@ -21,6 +22,7 @@ use crate::{command, debian_mirrors, pe};
 const DEBIAN_SUITE: &str = "trixie";
 /// The maximum size of a compressed image. Partitions with room for later images add nothing to it.
 const MAX_DOWNLOAD_BYTES: u64 = 300 << 20;
+const PACKAGES_FILE: &str = "packages.json";
 
 /// The kind of machine that the image is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -53,7 +55,13 @@ impl Default for ImageOptions {
 impl ImageOptions {
     pub(crate) fn describe_image(&self) -> OsImageInfo {
         let platform = list_mkosi_profiles(self)[0].to_owned();
-        OsImageInfo { level: OS_LEVELS.max, version: self.version, platform, shell: self.debug, ..OsImageInfo::default() }
+        OsImageInfo {
+            level: OS_LEVELS.max,
+            version: self.version,
+            platform,
+            shell: self.debug,
+            ..OsImageInfo::default()
+        }
     }
 }
 
@@ -115,6 +123,15 @@ impl OsImage {
     pub fn command_line(&self) -> Result<String> {
         let path = self.folder.join("cmdline");
         fs::read_to_string(&path).with_context(|| format!("Cannot read {}", path.display()))
+    }
+
+    /// Reads the list of Debian's packages in the image and its initrd.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn packages(&self) -> Result<DebianPackages> {
+        let path = self.folder.join(PACKAGES_FILE);
+        Ok(serde_json::from_slice(&fs::read(&path).with_context(|| format!("Cannot read {}", path.display()))?)?)
     }
 
     /// The image's folder.
@@ -199,6 +216,7 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     fs::create_dir_all(&work).with_context(|| format!("Cannot create {}", work.display()))?;
     let lock = fs::File::create(work.join("lock")).with_context(|| format!("Cannot lock {}", work.display()))?;
     lock.lock().with_context(|| format!("Cannot lock {}", work.display()))?;
+    let is_new_version = drop_outdated_packages(&work, inputs.options.version)?;
     let project = work.join("project");
     prepare_mkosi_project(&project, inputs)?;
     let output = work.join("output");
@@ -227,12 +245,44 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
     crate::drivers::check_drivers(tools, &output)?;
+    record_packages(&work, folder, is_new_version)?;
     collect_mkosi_output(&output, folder)?;
     crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
     if is_shipped {
         check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?)?;
     }
     Ok(())
+}
+
+/// Deletes mkosi's cache for a higher version than any before, and returns whether it is one. mkosi keeps its installed
+/// tree and Debian's package lists for as long as the packages' names are the same.
+fn drop_outdated_packages(work: &Path, version: u32) -> Result<bool> {
+    let record = work.join("highest-version");
+    if version <= fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(1) {
+        return Ok(false);
+    }
+    eprintln!("       os-{version} is a new version, so it gets Debian's current packages");
+    remove_directory(&work.join("cache"))?;
+    fs::write(&record, version.to_string()).with_context(|| format!("Cannot write {}", record.display()))?;
+    Ok(true)
+}
+
+/// Keeps the list of packages with the image, and prints how it differs from that of the previous build.
+fn record_packages(work: &Path, folder: &Path, is_new_version: bool) -> Result<()> {
+    let packages =
+        sbom::read_mkosi_manifests(&["initrd", "kubeboot"].map(|name| work.join(format!("output/{name}.manifest"))))?;
+    if let Ok(previous) = OsImage::from_folder(work.to_owned()).packages() {
+        let changes = sbom::describe_changes(&previous, &packages);
+        if is_new_version || !changes.is_empty() {
+            eprintln!("       {} of {} packages differ from the previous image's", changes.len(), packages.len());
+        }
+        changes.iter().for_each(|change| eprintln!("         {change}"));
+    }
+    let text = serde_json::to_string_pretty(&packages)?;
+    [work, folder]
+        .iter()
+        .try_for_each(|it| fs::write(it.join(PACKAGES_FILE), &text))
+        .context("Cannot list the packages")
 }
 
 /// Moves mkosi's results to where [`OsImage`] expects them.
@@ -329,6 +379,17 @@ fn recreate_folder(folder: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_higher_version_than_any_before_drops_the_packages() {
+        let work = tempfile::tempdir().unwrap();
+        let keeps_cache = |version| {
+            fs::create_dir_all(work.path().join("cache")).unwrap();
+            drop_outdated_packages(work.path(), version).unwrap();
+            work.path().join("cache").exists()
+        };
+        assert_eq!([1, 2, 2, 1, 2, 5].map(keeps_cache), [true, false, true, true, true, false]);
+    }
 
     #[test]
     fn image_above_the_size_limit_is_rejected() {

@@ -10,7 +10,7 @@ use crate::cache::{Cache, CacheKey, EntryCheck, ensure_identical, remove_directo
 use crate::{command, find_repository_root, host};
 
 /// Always given to cargo: without a target, it would use the flags for build scripts too.
-const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
+pub(crate) const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
 /// How kubeboot is compiled and packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

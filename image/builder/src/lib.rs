@@ -28,6 +28,7 @@ pub mod progress;
 pub mod qemu;
 pub mod release;
 pub mod report;
+pub mod sbom;
 pub mod signing_keys;
 pub mod slow_clock;
 pub mod tar;

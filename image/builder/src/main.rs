@@ -20,7 +20,10 @@ use image_builder::image::{self, ImageOptions, OsImage, Platform};
 use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::parallel::build_programs;
 use image_builder::progress::{Progress, announce_work};
-use image_builder::release::{ReleaseInputs, build_release, pack_os_image, render_size_table, write_channel_index};
+use image_builder::release::{
+    ReleaseInputs, build_release, pack_os_image, read_clock, render_size_table, write_channel_index,
+};
+use image_builder::sbom::{DebianPackages, list_release_packages, write_sbom};
 use image_builder::signing_keys::SigningKeyName;
 use image_builder::tools_tree::{self, ToolsTree};
 use model::release::ReleaseVersion;
@@ -44,7 +47,7 @@ enum Command {
     Release {
         #[command(flatten)]
         release: ReleaseArgs,
-        /// Where to write a copy of the release; without it, its contents and its path in the cache are printed
+        /// Where to write a copy of the release, and its SBOM as FILE.cdx.json; without it, its contents and its path in the cache are printed
         #[arg(long, value_name = "FILE", value_parser = parse_output_path)]
         output: Option<PathBuf>,
     },
@@ -53,9 +56,9 @@ enum Command {
     Channel {
         folder: PathBuf,
         /// Time after which clusters refuse the index [default: when the last of its files expires]
-        #[arg(long, value_name = "YYYY-MM-DDTHH:MM:SSZ")]
+        #[arg(long, value_name = "YYYY-MM-DDTHH:MM:SSZ", value_parser = parse_expiry)]
         expires: Option<Timestamp>,
-        /// Development key that signs the index
+        /// Key that signs the index
         #[arg(long, value_enum, default_value = "a")]
         key: SigningKeyName,
     },
@@ -99,8 +102,9 @@ struct ReleaseArgs {
     /// Number of the build for this version of Kubernetes
     #[arg(long, default_value_t = 1)]
     build: u32,
-    /// Time after which machines no longer stage the release [default: a year after upstream's tag]
-    #[arg(long, value_name = "YYYY-MM-DDTHH:MM:SSZ")]
+    /// Time after which machines no longer stage the release [default: a year after upstream's tag, but at least half
+    /// a year from now]
+    #[arg(long, value_name = "YYYY-MM-DDTHH:MM:SSZ", value_parser = parse_expiry)]
     expires: Option<Timestamp>,
     /// Lowest release that can be upgraded to this one [default: the first one of the previous minor version]
     #[arg(long, value_name = "VERSION", alias = "minimum")]
@@ -114,7 +118,7 @@ struct ReleaseArgs {
     /// A signing key that machines never trust again once they have committed this release; may be given several times
     #[arg(long = "revoke-key", value_name = "ID", value_parser = |text: &str| KeyId::try_from(text.to_owned()))]
     revoked_keys: Vec<KeyId>,
-    /// Development key that signs the release
+    /// Key that signs the release
     #[arg(long, value_enum, default_value = "a")]
     key: SigningKeyName,
     /// Compile kubeboot incrementally and compress weakly, to try an edit; not for production
@@ -152,7 +156,7 @@ struct BuildArgs {
     /// Size of the disk in GiB, such as 40G [default: 20G; 7G for qcow2; for raw and zst, that of the partitions]
     #[arg(long, requires = "output")]
     size: Option<DiskSize>,
-    /// Where to write a copy of the image; without it, the path of the raw image in the cache is printed
+    /// Where to write a copy of the image, and its SBOM as FILE.cdx.json; without it, the path of the raw image in the cache is printed
     #[arg(long, value_name = "FILE", value_parser = parse_output_path)]
     output: Option<PathBuf>,
 }
@@ -161,6 +165,12 @@ struct BuildArgs {
 enum Format {
     Disk(DiskFormat),
     Upgrade,
+}
+
+fn parse_expiry(text: &str) -> Result<Timestamp> {
+    let expires: Timestamp = text.parse()?;
+    anyhow::ensure!(expires.unix() > read_clock(), "that time has passed, so machines would refuse the file");
+    Ok(expires)
 }
 
 fn build_format_parser() -> impl TypedValueParser<Value = Format> {
@@ -266,6 +276,9 @@ fn run_command(command: Command) -> Result<()> {
             progress.finish_step(&format!("release {}", release.manifest.version));
             if let Some(path) = &output {
                 std::fs::copy(&release.path, path).with_context(|| format!("Cannot write {}", path.display()))?;
+                let packages = list_release_packages(&collect_components(&cache, &inputs.source)?)?;
+                let version = release.manifest.version.to_string();
+                write_sbom(path, ("kubeboot-release", &version), packages, &DebianPackages::new())?;
             } else {
                 print!("{}", render_size_table(&release)?);
             }
@@ -301,6 +314,8 @@ fn run_command(command: Command) -> Result<()> {
 fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Result<PathBuf> {
     let (tools, image) = build_image(cache, &args.image, progress)?;
     let Some(output) = args.output else { return Ok(image.disk()) };
+    let packages = list_release_packages(&collect_components(cache, &args.image.release.source.clone().into())?)?;
+    let version = args.image.os_version.to_string();
     match args.format {
         Format::Upgrade => {
             let options = args.image.to_options();
@@ -317,6 +332,7 @@ fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Resul
             }
         }
     }
+    write_sbom(&output, ("kubeboot-os", &version), packages, &image.packages()?)?;
     progress.finish_step("copy of the disk image");
     Ok(output)
 }
@@ -354,6 +370,7 @@ mod tests {
             "--format upgrade --size 8G --output a",
             "--output missing/a",
             "--output .",
+            "--expires 2020-01-01T00:00:00Z",
         ] {
             assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line}");
         }

@@ -1,13 +1,17 @@
-//! The development keys that sign releases. They are generated at first use and kept in the cache, never in the
-//! repository. There are two pairs from the start, and every image trusts both. So one can be replaced, and no
-//! machine is left that trusts neither.
+//! The keys that sign releases. They are generated at first use, and kept outside the cache and the repository. There
+//! are two pairs from the start, and every image trusts both. So one can be replaced, and no machine is left that trusts
+//! neither.
+
+mod location;
 
 use std::fs::{self, OpenOptions};
 use std::io::{Cursor, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
+pub use location::KeyLocation;
+use location::{FOLDER_VARIABLE, SECRET_FILE_VARIABLE};
 use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
 use zeroize::Zeroizing;
 
@@ -23,27 +27,74 @@ pub enum SigningKeyName {
     B,
 }
 
-/// The folder with both key pairs.
+impl SigningKeyName {
+    const ALL: [Self; 2] = [Self::A, Self::B];
+
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::A => "release-a.key",
+            Self::B => "release-b.key",
+        }
+    }
+}
+
+const PUBLIC_KEYS_FILE: &str = "release.pub";
+
+/// The folder with both key pairs, or with their public halves if one secret key comes from elsewhere.
 #[derive(Debug, Clone)]
-pub struct SigningKeyStore(PathBuf);
+pub struct SigningKeyStore {
+    folder: PathBuf,
+    secret_file: Option<PathBuf>,
+}
 
 impl SigningKeyStore {
-    /// Opens the keys in the cache, and generates those that are missing.
+    /// Opens the keys, and generates those that are missing.
     ///
     /// # Errors
-    /// A key cannot be generated or written.
+    /// A key cannot be moved, generated or written, or images would not trust the given secret key.
     pub fn open(cache: &Cache) -> Result<Self> {
-        let folder = cache.root().join("keys");
-        fs::create_dir_all(&folder).with_context(|| format!("Cannot create {}", folder.display()))?;
-        let lock = fs::File::create(folder.join("lock")).context("Cannot create the lock of the signing keys")?;
-        lock.lock().context("Cannot lock the signing keys")?;
-        let store = Self(folder);
-        for name in [SigningKeyName::A, SigningKeyName::B] {
-            if !store.secret_key_path(name).exists() {
-                store.generate(name)?;
-            }
+        Self::open_at(cache.signing_keys(), &cache.root().join("keys"))
+    }
+
+    fn open_at(location: &KeyLocation, old: &Path) -> Result<Self> {
+        let folder = location.settle(old).with_context(|| {
+            format!("Cannot move the signing keys from {} to {}", old.display(), location.folder.display())
+        })?;
+        let store = Self { folder, secret_file: location.secret_file.clone() };
+        let public_file = store.folder.join(PUBLIC_KEYS_FILE);
+        if store.secret_file.is_some() {
+            let key = store.derive_public_key(SigningKeyName::A)?;
+            ensure!(
+                store.public_keys()?.lines().any(|line| line.trim() == key),
+                "The key in {SECRET_FILE_VARIABLE} is not in {}, so no image would trust it. Fix: give one of that file's keys",
+                public_file.display()
+            );
+            return Ok(store);
         }
-        fs::write(store.0.join("release.pub"), store.public_keys()?).context("Cannot write the public keys")?;
+        create_private_folder(&store.folder)?;
+        let lock = fs::File::open(&store.folder).context("Cannot open the folder of the signing keys")?;
+        lock.lock().context("Cannot lock the signing keys")?;
+        let missing: Vec<_> =
+            SigningKeyName::ALL.into_iter().filter(|it| !store.secret_key_path(*it).exists()).collect();
+        let has_only_public_keys = missing.len() == SigningKeyName::ALL.len() && public_file.exists();
+        ensure!(
+            !has_only_public_keys,
+            "{} has no secret key. Fix: restore the keys or set {SECRET_FILE_VARIABLE}; for new keys, which no installed \
+             machine trusts, delete {PUBLIC_KEYS_FILE}",
+            store.folder.display()
+        );
+        for name in missing {
+            store.generate(name)?;
+            eprintln!(
+                "       created the signing key {}. Back it up: machines accept upgrades only from the keys of their image",
+                store.secret_key_path(name).display()
+            );
+        }
+        let keys = store.public_keys()?;
+        // The folder may be read-only.
+        if fs::read_to_string(&public_file).ok().as_ref() != Some(&keys) {
+            fs::write(&public_file, keys).with_context(|| format!("Cannot write {}", public_file.display()))?;
+        }
         Ok(store)
     }
 
@@ -52,15 +103,28 @@ impl SigningKeyStore {
     /// # Errors
     /// A secret key cannot be read.
     pub fn public_keys(&self) -> Result<String> {
+        if self.secret_file.is_some() {
+            let path = self.folder.join(PUBLIC_KEYS_FILE);
+            return fs::read_to_string(&path).with_context(|| {
+                format!(
+                    "Cannot read {}. Fix: name a folder with your {PUBLIC_KEYS_FILE} in {FOLDER_VARIABLE}",
+                    path.display()
+                )
+            });
+        }
         let mut text =
             String::from("# Keys that may sign releases (minisign). Development keys of one build machine.\n");
-        for name in [SigningKeyName::A, SigningKeyName::B] {
-            let public = PublicKey::from_secret_key(&self.read_secret_key(name)?)
-                .map_err(|error| anyhow!("Cannot derive the public key of a signing key: {error}"))?;
-            text.push_str(&public.to_base64());
+        for name in SigningKeyName::ALL {
+            text.push_str(&self.derive_public_key(name)?);
             text.push('\n');
         }
         Ok(text)
+    }
+
+    /// Returns the public key of the pair that signs for `name`.
+    pub(crate) fn derive_public_key(&self, name: SigningKeyName) -> Result<String> {
+        let public = PublicKey::from_secret_key(&self.read_secret_key(name)?);
+        Ok(public.map_err(|error| anyhow!("Cannot derive the public key of a signing key: {error}"))?.to_base64())
     }
 
     /// Signs a message together with its trusted comment. Two signatures of the same message differ: the nonce is
@@ -75,10 +139,7 @@ impl SigningKeyStore {
     }
 
     fn secret_key_path(&self, name: SigningKeyName) -> PathBuf {
-        self.0.join(match name {
-            SigningKeyName::A => "release-a.key",
-            SigningKeyName::B => "release-b.key",
-        })
+        self.secret_file.clone().unwrap_or_else(|| self.folder.join(name.file_name()))
     }
 
     fn generate(&self, name: SigningKeyName) -> Result<()> {
@@ -96,9 +157,17 @@ impl SigningKeyStore {
         let text =
             fs::read_to_string(&path).map(Zeroizing::new).with_context(|| format!("Cannot read {}", path.display()))?;
         SecretKeyBox::from_string(&text).and_then(SecretKeyBox::into_unencrypted_secret_key).map_err(|error| {
-            anyhow!("{} is not a signing key: {error}. Fix: delete it, and every image built with it", path.display())
+            anyhow!("{} is not a signing key: {error}. Fix: restore it from your backup", path.display())
         })
     }
+}
+
+fn create_private_folder(folder: &Path) -> Result<()> {
+    let create = || {
+        folder.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+    };
+    create().with_context(|| format!("Cannot create {}", folder.display()))
 }
 
 /// Writes a new file that only its owner can read. It appears complete or not at all.
@@ -108,7 +177,8 @@ fn write_secret_key(path: &Path, text: &str) -> Result<()> {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&temporary, path)
+        fs::rename(&temporary, path)?;
+        fs::File::open(path.with_file_name("."))?.sync_all()
     };
     write().with_context(|| format!("Cannot write {}", path.display()))
 }
@@ -150,6 +220,46 @@ mod tests {
             let mode = fs::metadata(folder.path().join("keys").join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }
+    }
+
+    #[test]
+    fn keys_move_out_of_the_cache_and_outlive_it() {
+        let (folder, _, store) = open_test_store();
+        let (data, old, keys) =
+            (tempfile::tempdir().unwrap(), folder.path().join("keys"), store.public_keys().unwrap());
+        let location = KeyLocation::at(data.path().join("kubeboot/keys"));
+        let open = |old: &Path| SigningKeyStore::open_at(&location, old).unwrap().public_keys().unwrap();
+        assert_eq!(open(&old), keys);
+        fs::remove_dir_all(data.path().join("kubeboot")).unwrap();
+        assert_eq!(open(&old), keys, "only the cache was kept");
+        fs::remove_dir_all(&old).unwrap();
+        assert_eq!(open(&old), keys, "the cache was deleted");
+
+        let (other_folder, _, other) = open_test_store();
+        assert_eq!(
+            open(&other_folder.path().join("keys")),
+            other.public_keys().unwrap(),
+            "another cache keeps its keys"
+        );
+        assert_eq!(open(&old), keys);
+    }
+
+    #[test]
+    fn one_secret_key_and_the_public_keys_are_enough_to_sign() {
+        let ((_a, _, own), (_b, _, stranger)) = (open_test_store(), open_test_store());
+        let public = tempfile::tempdir().unwrap();
+        fs::write(public.path().join("release.pub"), own.public_keys().unwrap()).unwrap();
+        let open = |secret_file| {
+            let mut location = KeyLocation::at(public.path().to_owned());
+            location.secret_file = secret_file;
+            SigningKeyStore::open_at(&location, public.path()).map_err(|error| error.to_string())
+        };
+        let store = open(Some(own.secret_key_path(SigningKeyName::B))).unwrap();
+        let keys = ReleaseKeys::parse(&store.public_keys().unwrap()).unwrap();
+        assert_eq!(keys.verify(b"x", &store.sign(SigningKeyName::A, b"x", "").unwrap()), Ok(keys.ids()[1]));
+        assert!(open(Some(stranger.secret_key_path(SigningKeyName::A))).unwrap_err().contains("no image would trust"));
+        assert!(open(None).unwrap_err().contains("has no secret key"));
+        assert_eq!(fs::read_dir(public.path()).unwrap().count(), 1);
     }
 
     #[test]

@@ -35,6 +35,9 @@ const REMOVED_APIS: [(&str, &str); 1] = [("1.37", "scheduling.k8s.io/v1alpha2")]
 
 /// How long after the date of its sources a release expires by default. Machines do not stage an expired release.
 const DEFAULT_LIFETIME_DAYS: u32 = 365;
+/// A new build has at least this many days left. Its expiry moves by whole such periods, so that builds of the same
+/// sources stay identical for that long.
+const MIN_DAYS_LEFT: u32 = 180;
 
 /// The maximum size of a release. Every boot reads it into memory, and it is stored twice on `/var` and once in
 /// the image.
@@ -50,7 +53,8 @@ pub struct ReleaseInputs {
     pub source: ComponentSource,
     /// The number of the build for this version of Kubernetes.
     pub build: u32,
-    /// When the release expires, after which machines no longer stage it. By default a year after upstream's tag.
+    /// When the release expires, after which machines no longer stage it. By default a year after upstream's tag,
+    /// but at least half a year after the build.
     pub expires: Option<Timestamp>,
     /// The lowest release that can be upgraded to this one. By default the first one of the previous minor version.
     pub upgradable_from: Option<ReleaseVersion>,
@@ -209,8 +213,10 @@ fn compute_cache_key(
         // Each profile has another kubeboot, which is in the tree.
         profile: _,
     } = inputs;
+    let expires = expires.unwrap_or_else(|| choose_default_expiry(components.kubernetes.released, read_clock()));
     let mut key = CacheKey::builder("release 1")
-        .input("inputs", format!("{build} {expires:?} {upgradable_from:?} {lowest_allowed:?} {signer:?} {OS_LEVELS:?}"))
+        .input("inputs", format!("{build} {expires:?} {upgradable_from:?} {lowest_allowed:?} {OS_LEVELS:?}"))
+        .input("signer", keys.derive_public_key(*signer)?)
         .input("upgrade", format!("{needs_reboot} {revoked_keys:?} {removed_apis:?} {REMOVED_APIS:?}"))
         .input("kubernetes", format!("{:?}", components.kubernetes))
         .input("versions", format!("{:?}", components.versions))
@@ -224,6 +230,19 @@ fn compute_cache_key(
     }
     // Copies of a program need more space than hard links to it, so the image differs although the files do not.
     Ok(key.input("links", tree.hard_links()?.join("\n")).finish())
+}
+
+/// Returns the seconds since 1970.
+#[must_use]
+pub fn read_clock() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+fn choose_default_expiry(created: Timestamp, now: u64) -> Timestamp {
+    let usual = created.plus_days(DEFAULT_LIFETIME_DAYS);
+    let period = u64::from(MIN_DAYS_LEFT) * model::certificates::DAY;
+    let periods = (now + period).saturating_sub(usual.unix()).div_ceil(period);
+    usual.plus_days(u32::try_from(periods).unwrap_or(u32::MAX).saturating_mul(MIN_DAYS_LEFT))
 }
 
 fn build_manifest(
@@ -242,7 +261,7 @@ fn build_manifest(
         build: inputs.build,
         version,
         created,
-        expires: inputs.expires.unwrap_or_else(|| created.plus_days(DEFAULT_LIFETIME_DAYS)),
+        expires: inputs.expires.unwrap_or_else(|| choose_default_expiry(created, read_clock())),
         upgradable_from: inputs.upgradable_from.unwrap_or_else(|| first_release(version.minor.saturating_sub(1))),
         lowest_allowed: inputs.lowest_allowed.unwrap_or_else(|| first_release(version.minor)),
         os: OS_LEVELS,
@@ -275,6 +294,16 @@ mod tests {
     #[test]
     fn release_runs_on_the_oldest_os_image_that_can_upgrade() {
         assert_eq!(OS_LEVELS.min, 3);
+    }
+
+    #[test]
+    fn no_build_is_born_expired() {
+        let created: Timestamp = "2026-10-27T12:01:04Z".parse().unwrap();
+        let expiry_day = |day| {
+            let expires = choose_default_expiry(created, created.plus_days(day).unix());
+            (expires.unix() - created.unix()) / model::certificates::DAY
+        };
+        assert_eq!([0, 185, 186, 365, 366, 3650].map(expiry_day), [365, 365, 545, 545, 725, 3965]);
     }
 
     #[test]

@@ -50,6 +50,7 @@ pub fn pack_os_image(
     let manifest = ReleaseManifest {
         os_image: Some(OsImageInfo {
             keys: ReleaseKeys::parse(&keys.public_keys()?)?.ids(),
+            root_hash: OsImageInfo::parse_root_hash(&image.command_line()?),
             ..options.describe_image()
         }),
         needs_reboot: true,

@@ -119,7 +119,8 @@ fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError>
 fn verify_file(path: &Path, keys: Option<&Path>) -> Result<HealthCheckResult, CommandError> {
     let key_file = keys.unwrap_or(Path::new(paths::RELEASE_KEYS));
     let reject = |reason: String| {
-        let fix = "name the public keys with --keys. The builder writes its own to ~/.cache/kubeboot/keys/release.pub.";
+        let fix =
+            "name the public keys with --keys. The builder writes its own to ~/.local/share/kubeboot/keys/release.pub.";
         build_error(Exit::BadInput, "Nothing was verified", format!("{}: {reason}", key_file.display()), fix)
     };
     let text = read_public_key_file(key_file).map_err(|error| reject(error.to_string()))?;
