@@ -36,9 +36,10 @@ pub(super) fn check_events(env: &mut TestEnvironment) -> Result<()> {
         ("a trial beside a policy and a crash loop", check_trial),
         ("CoreDNS's own zone and a limit of open files", check_pod),
         ("a clock that is set back", check_clock),
-        ("a timely renewal", check_renewal),
         ("CoreDNS's nodes and name servers", check_coredns),
         ("a deleted Node", check_deleted_node),
+        // From here on the clocks are days ahead of the admin's, so only the founder answers the admin.
+        ("a timely renewal", check_renewal),
         ("a backup without disk space and API server", check_backup),
     ];
     let run =
@@ -140,10 +141,8 @@ fn check_renewal(cluster: &mut UpgradeCluster) -> Result<()> {
     let list_kubelets = r#"test -z "$(systemctl show kubelet -p Job --value)"; systemctl show kubelet -p InvocationID"#;
     let is_renewed =
         "test $(stat -L -c %Y /var/lib/kubelet/pki/kubelet-client-current.pem) -gt $(date -d '-1 day' +%s)";
-    // The founder's kubelet may still be restarting for the clock.
     let await_script =
         |condition, script| await_condition(condition, || PollOutcome::from_result(run_on_both(cluster, script)));
-    await_script("the kubelets' restart", "journalctl -b -u kubeboot-agent | grep -q 'clock was set back'")?;
     let before = await_script("the kubelets", list_kubelets)?;
     run_on_both(cluster, "date --set '+5 days'")?;
     await_script("the renewal", is_renewed)?;
@@ -195,7 +194,7 @@ fn check_deleted_node(cluster: &mut UpgradeCluster) -> Result<()> {
 }
 
 fn check_backup(cluster: &mut UpgradeCluster) -> Result<()> {
-    cluster.run_on_founder(&["status"], 0, &["ok   disk", "ok   etcd-space", "ok   authorities"])?;
+    await_output(cluster, 0, &["status"], "Ready: every health check passes")?;
     let fill = "fallocate -l $(($(df -B1 --output=avail /var | tail -1) - 200000000)) /var/fill";
     run_script(
         cluster,
