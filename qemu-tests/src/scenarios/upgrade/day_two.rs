@@ -190,6 +190,8 @@ fn check_deleted_node(cluster: &mut UpgradeCluster) -> Result<()> {
     cluster.run(&["status"], 1, &["was deleted", &fix.join(" ")])?;
     cluster.run(&fix, 0, &[])?;
     cluster.await_reboot()?;
+    // The shutdown has ended the pod that runs scripts there.
+    cluster.kubectl.run(&["delete", "pod", "node-node-1", "--namespace=privileged", "--ignore-not-found"])?;
     await_output(cluster, 1, &["status"], "ok   registration")
 }
 
