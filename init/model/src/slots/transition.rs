@@ -71,7 +71,7 @@ pub const TRANSITIONS: [Transition; 10] = [
         SlotEvent::Cancel,
         &[Pending, NextBoot],
         Staged,
-        "the third interruption, a failed snapshot or drain, or `kubeboot rollback`",
+        "the third interruption, a wait in vain, a failed snapshot or drain, or `kubeboot rollback`",
     ),
     allow(SlotEvent::RollBack, &[Trial, Suspect, Committed], Condemned, "`kubeboot rollback`"),
     allow(
