@@ -30,6 +30,8 @@ type manager struct {
 	client kubernetes.Interface
 	node   string
 	block  netip.Prefix // this node's
+	// listed is closed when WatchLeases has reported the leases that existed at its start.
+	listed chan struct{}
 }
 
 func newManager(ctx context.Context, o options, client kubernetes.Interface, block netip.Prefix) (*manager, error) {
@@ -64,7 +66,7 @@ func newManager(ctx context.Context, o options, client kubernetes.Interface, blo
 	if err != nil {
 		return nil, err
 	}
-	return &manager{Manager: of, config: config, client: client, node: o.nodeName, block: block}, nil
+	return &manager{Manager: of, config: config, client: client, node: o.nodeName, block: block, listed: make(chan struct{})}, nil
 }
 
 // GetNetworkConfig returns the configuration with its real backend.
@@ -111,6 +113,11 @@ func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWa
 			},
 		},
 	})
+	go func() {
+		if cache.WaitForCacheSync(ctx.Done(), controller.HasSynced) {
+			close(m.listed)
+		}
+	}()
 	controller.Run(ctx.Done())
 	return ctx.Err()
 }
