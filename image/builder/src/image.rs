@@ -57,6 +57,7 @@ impl ImageOptions {
         let platform = list_mkosi_profiles(self)[0].to_owned();
         OsImageInfo {
             level: OS_LEVELS.max,
+            revision: OsImageInfo::REVISION,
             version: self.version,
             platform,
             shell: self.debug,
@@ -180,11 +181,19 @@ pub fn build_image_with_release(
         kubeboot: build_kubeboot(cache, release_inputs.profile)?,
         profile: release_inputs.profile,
         release: release.path,
-        release_keys: SigningKeyStore::open(cache)?.public_keys()?,
+        release_keys: SigningKeyStore::open(cache)?.list_unrevoked_keys(&release_inputs.revoked_keys)?,
     };
+    open_factory_release(&image_inputs)?;
     let image = build_image(cache, tools, &image_inputs)?;
     progress.finish_step("disk image");
     Ok(image)
+}
+
+/// An image that does not trust its own release would never become a node.
+fn open_factory_release(inputs: &ImageInputs) -> Result<()> {
+    let keys = model::release::ReleaseKeys::parse(&inputs.release_keys)?;
+    let release = model::release::read_release(&mut fs::File::open(&inputs.release)?, &keys);
+    release.map(drop).context("The image would not run its own release. Fix: choose a --key that is not revoked")
 }
 
 /// Compresses a disk and returns the compressed size in bytes.

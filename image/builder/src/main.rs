@@ -62,6 +62,11 @@ enum Command {
         #[arg(long, value_enum, default_value = "a")]
         key: SigningKeyName,
     },
+    /// Add a version of Kubernetes to image/components/versions.toml, for --kubernetes
+    Pin {
+        /// Such as 1.38.0
+        version: String,
+    },
     /// Create the tools tree (mkosi, QEMU), unless it is in the cache
     Tools,
     /// Build the disk image, unless it is in the cache
@@ -118,6 +123,10 @@ struct ReleaseArgs {
     /// A signing key that machines never trust again once they have committed this release; may be given several times
     #[arg(long = "revoke-key", value_name = "ID", value_parser = |text: &str| KeyId::try_from(text.to_owned()))]
     revoked_keys: Vec<KeyId>,
+    /// An API that this version of Kubernetes no longer serves, and that the builder does not know of; may be given
+    /// several times
+    #[arg(long = "removed-api", value_name = "GROUP/VERSION")]
+    removed_apis: Vec<String>,
     /// Key that signs the release
     #[arg(long, value_enum, default_value = "a")]
     key: SigningKeyName,
@@ -227,6 +236,7 @@ impl From<ReleaseArgs> for ReleaseInputs {
             lowest_allowed,
             needs_reboot,
             revoked_keys,
+            removed_apis,
             key: signing_key,
             quick,
         } = args;
@@ -238,9 +248,9 @@ impl From<ReleaseArgs> for ReleaseInputs {
             lowest_allowed,
             needs_reboot,
             revoked_keys,
+            removed_apis,
             signing_key,
             profile: if quick { BuildProfile::Quick } else { BuildProfile::Shipped },
-            ..Self::default()
         }
     }
 }
@@ -283,6 +293,11 @@ fn run_command(command: Command) -> Result<()> {
                 print!("{}", render_size_table(&release)?);
             }
             println!("{}", output.unwrap_or(release.path).display());
+        }
+        Command::Pin { version } => {
+            let components = image_builder::find_repository_root().join("image/components");
+            let version = image_builder::components::pin_kubernetes(&components, &version)?.version;
+            println!("Kubernetes {version} is pinned. To build it: ./image/release --kubernetes {version}");
         }
         Command::Channel { folder, expires, key } => {
             for entry in write_channel_index(&cache, &folder, key, expires)?.files {

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 pub use location::KeyLocation;
 use location::{FOLDER_VARIABLE, SECRET_FILE_VARIABLE};
 use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
+use model::release::signature::{KeyId, PublicSigningKey};
 use zeroize::Zeroizing;
 
 use crate::cache::Cache;
@@ -56,46 +57,68 @@ impl SigningKeyStore {
         Self::open_at(cache.signing_keys(), &cache.root().join("keys"))
     }
 
+    /// Does the same in another folder, as on another computer.
+    ///
+    /// # Errors
+    /// A key cannot be generated or written.
+    pub fn open_folder(folder: &Path) -> Result<Self> {
+        Self { folder: folder.to_owned(), secret_file: None }.complete()
+    }
+
     fn open_at(location: &KeyLocation, old: &Path) -> Result<Self> {
         let folder = location.settle(old).with_context(|| {
             format!("Cannot move the signing keys from {} to {}", old.display(), location.folder.display())
         })?;
-        let store = Self { folder, secret_file: location.secret_file.clone() };
-        let public_file = store.folder.join(PUBLIC_KEYS_FILE);
-        if store.secret_file.is_some() {
-            let key = store.derive_public_key(SigningKeyName::A)?;
+        Self { folder, secret_file: location.secret_file.clone() }.complete()
+    }
+
+    fn complete(self) -> Result<Self> {
+        let public_file = self.folder.join(PUBLIC_KEYS_FILE);
+        if self.secret_file.is_some() {
+            let key = self.derive_public_key(SigningKeyName::A)?;
             ensure!(
-                store.public_keys()?.lines().any(|line| line.trim() == key),
+                self.public_keys()?.lines().any(|line| line.trim() == key),
                 "The key in {SECRET_FILE_VARIABLE} is not in {}, so no image would trust it. Fix: give one of that file's keys",
                 public_file.display()
             );
-            return Ok(store);
+            return Ok(self);
         }
-        create_private_folder(&store.folder)?;
-        let lock = fs::File::open(&store.folder).context("Cannot open the folder of the signing keys")?;
+        create_private_folder(&self.folder)?;
+        let lock = fs::File::open(&self.folder).context("Cannot open the folder of the signing keys")?;
         lock.lock().context("Cannot lock the signing keys")?;
         let missing: Vec<_> =
-            SigningKeyName::ALL.into_iter().filter(|it| !store.secret_key_path(*it).exists()).collect();
+            SigningKeyName::ALL.into_iter().filter(|it| !self.secret_key_path(*it).exists()).collect();
         let has_only_public_keys = missing.len() == SigningKeyName::ALL.len() && public_file.exists();
         ensure!(
             !has_only_public_keys,
             "{} has no secret key. Fix: restore the keys or set {SECRET_FILE_VARIABLE}; for new keys, which no installed \
              machine trusts, delete {PUBLIC_KEYS_FILE}",
-            store.folder.display()
+            self.folder.display()
         );
         for name in missing {
-            store.generate(name)?;
+            self.generate(name)?;
             eprintln!(
                 "       created the signing key {}. Back it up: machines accept upgrades only from the keys of their image",
-                store.secret_key_path(name).display()
+                self.secret_key_path(name).display()
             );
         }
-        let keys = store.public_keys()?;
+        let keys = self.public_keys()?;
         // The folder may be read-only.
         if fs::read_to_string(&public_file).ok().as_ref() != Some(&keys) {
             fs::write(&public_file, keys).with_context(|| format!("Cannot write {}", public_file.display()))?;
         }
-        Ok(store)
+        Ok(self)
+    }
+
+    /// Returns the public keys for an image that revokes some.
+    ///
+    /// # Errors
+    /// The keys can't be read.
+    pub fn list_unrevoked_keys(&self, revoked: &[KeyId]) -> Result<String> {
+        let is_revoked = |line: &str| {
+            PublicSigningKey::try_from(line.trim().to_owned()).is_ok_and(|key| revoked.contains(&key.id()))
+        };
+        Ok(self.public_keys()?.split_inclusive('\n').filter(|line| !is_revoked(line)).collect())
     }
 
     /// Returns both public keys: the contents of an image's `release-keys` file.

@@ -87,6 +87,8 @@ fn bootstrap_cluster(root: &SystemRoot) {
         cluster_id: &cluster.id,
         mtu: 1500,
         var_bytes: 20 << 30,
+        reserves_memory: true,
+        keeps_previous_etcd: false,
         has_host_ca_certs: true,
         emulated_version: None,
         startup_file_digests: BTreeMap::from_iter(digest_startup_files(root)),

@@ -3,7 +3,8 @@
 
 use model::certificates::expiry::CertificateStatus;
 use model::certificates::{LeafCertificate, UnixSeconds};
-use model::kubernetes::{RenderContext, static_pods};
+use model::kubernetes::{RenderContext, kubelet, static_pods};
+use model::paths;
 use model::plan::joined_node_spec::{RenewalScope, plan_grant_refresh, plan_joined_node, split_at_enrolment};
 use model::plan::{ControlPlaneSpec, JoinedNodeSpec, PlanStep};
 use model::timeline::EventKind;
@@ -208,6 +209,7 @@ pub fn write_boot_manifests(root: &SystemRoot, this_node: &ThisNode) -> Result<V
 
 /// Collects the input for this node's manifests.
 pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> RenderContext<'a> {
+    let kubelet_config = files::read_optional(&root.path(paths::RENDERED_CONFIG).join("kubelet.yaml")).ok().flatten();
     RenderContext {
         settings: &this_node.settings,
         node: &this_node.node,
@@ -216,6 +218,8 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
         // Static pods use the host's network, so their manifests contain no MTU.
         mtu: 0,
         var_bytes: node_files::measure_var(root),
+        reserves_memory: kubelet::reserves_memory(&String::from_utf8_lossy(&kubelet_config.unwrap_or_default())),
+        keeps_previous_etcd: this_node.release.keeps_previous_etcd,
         has_host_ca_certs: node_files::has_host_ca_certs(root),
         emulated_version: this_node.release.emulated_version,
         startup_file_digests: node_files::digest_startup_files(root),

@@ -88,6 +88,8 @@ fn render_all_rules(settings: &Settings) -> String {
         membership: None,
         mtu: 1500,
         var_bytes: 20 << 30,
+        reserves_memory: true,
+        keeps_previous_etcd: false,
         has_host_ca_certs: true,
         startup_file_digests: Default::default(),
     };

@@ -14,6 +14,20 @@ pub fn list_direct_hosts(settings: &Settings, node_address: Option<IpAddr>) -> V
     hosts
 }
 
+/// The private networks of RFC 1918, RFC 6598 and RFC 4193.
+const PRIVATE_NETWORKS: [&str; 5] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
+
+/// Lists the networks in which the other nodes may be, as seen from a node with this address. An API server reaches
+/// kubelets by their addresses, and takes its proxy for that from the environment too.
+pub fn list_node_networks(own: IpAddr) -> Vec<&'static str> {
+    let is_private = PRIVATE_NETWORKS.iter().any(|block| block.parse::<Cidr>().is_ok_and(|block| block.contains(own)));
+    match (is_private, own) {
+        (true, _) => PRIVATE_NETWORKS.into(),
+        (false, IpAddr::V4(_)) => vec!["0.0.0.0/0"],
+        (false, IpAddr::V6(_)) => vec!["::/0"],
+    }
+}
+
 /// Returns whether an entry covers the host and port of a URL. It reads every form that Go programs such as containerd
 /// read. As for curl, `.example.org` also covers `example.org` itself.
 pub fn covers_server(entry: &str, host: &str, port: u16) -> bool {
@@ -52,5 +66,17 @@ mod tests {
             assert!(covers_server(entry, covered, 443) && !covers_server(entry, other, 443), "{entry}");
         }
         assert!(covers_server("*", "10.0.0.1", 80) && !covers_server("example.org:443", "example.org", 80));
+    }
+
+    #[test]
+    fn api_server_reaches_other_nodes_but_no_names_directly() {
+        let is_direct =
+            |own: &str, host| list_node_networks(own.parse().unwrap()).iter().any(|it| covers_server(it, host, 443));
+        for (own, other) in
+            [("10.1.0.5", "192.168.7.9"), ("198.51.100.7", "203.0.113.9"), ("2001:db8::1", "[2001:db8:1::9]")]
+        {
+            assert!(is_direct(own, other) && !is_direct(own, "login.example.org"), "{own}");
+        }
+        assert!(!is_direct("10.1.0.5", "203.0.113.9"));
     }
 }

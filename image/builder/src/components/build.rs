@@ -198,7 +198,7 @@ pub(super) fn locate_module_sources(group: &ComponentGroup) -> Result<PathBuf> {
 }
 
 /// Creates a Go command that ignores the caller's configuration where it could change the result.
-fn create_go_command() -> Command {
+pub(super) fn create_go_command() -> Command {
     let mut go = Command::new("go");
     go.env("GOTOOLCHAIN", "local").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
     go.env("GOWORK", "off").env("GOEXPERIMENT", "").env("GOFLAGS", COMPILER_FLAGS);

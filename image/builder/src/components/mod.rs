@@ -4,6 +4,7 @@
 mod build;
 mod groups;
 mod official;
+mod pin;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 pub use groups::{COMPONENT_GROUPS, ComponentGroup, InstallDirectory, Program};
+pub use pin::pin_kubernetes;
 pub use versions::{KubernetesVersion, find_kubernetes_version};
 
 use crate::cache::Cache;

@@ -1,6 +1,7 @@
 //! Selects the version of Kubernetes, and finds the version in a program's output.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use model::release::timestamp::Timestamp;
@@ -32,14 +33,24 @@ struct VersionsFile {
 /// # Errors
 /// The table does not have the version. The error lists those that it has.
 pub fn find_kubernetes_version(version: Option<&str>) -> Result<KubernetesVersion> {
-    let path = find_repository_root().join("image/components/versions.toml");
+    let table = read_versions(&find_repository_root().join("image/components"))?;
+    let known: Vec<String> = table.iter().map(|entry| entry.version.clone()).collect();
+    let entry = table.into_iter().find(|entry| version.is_none_or(|version| entry.version == version));
+    entry.with_context(|| {
+        let (version, known) = (version.unwrap_or("?"), known.join(", "));
+        format!(
+            "Kubernetes {version} is not pinned here. Known: {known}. Fix: cargo run --profile tools -p image-builder \
+             -- pin {version}"
+        )
+    })
+}
+
+/// Reads the table in a folder such as `image/components`.
+pub(super) fn read_versions(components: &Path) -> Result<Vec<KubernetesVersion>> {
+    let path = components.join("versions.toml");
     let text = fs::read_to_string(&path).with_context(|| format!("Cannot read {}", path.display()))?;
     let table: VersionsFile = toml::from_str(&text).with_context(|| format!("Cannot read {}", path.display()))?;
-    let known: Vec<String> = table.kubernetes.iter().map(|entry| entry.version.clone()).collect();
-    let entry = table.kubernetes.into_iter().find(|entry| version.is_none_or(|version| entry.version == version));
-    entry.with_context(|| {
-        format!("Kubernetes {} is not pinned here. Known: {}", version.unwrap_or("?"), known.join(", "))
-    })
+    Ok(table.kubernetes)
 }
 
 /// Selects the version of Kubernetes. Official binaries decide it, if there are any. Otherwise `source` names it.

@@ -32,6 +32,8 @@ use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 pub const OS_LEVELS: OsLevelRange = OsLevelRange { min: 3, max: 3 };
 /// The APIs that each minor version of Kubernetes removes, from its release notes.
 const REMOVED_APIS: [(&str, &str); 1] = [("1.37", "scheduling.k8s.io/v1alpha2")];
+/// The last minor version for which [`REMOVED_APIS`] is complete.
+const LAST_KNOWN_MINOR: u32 = 37;
 
 /// How long after the date of its sources a release expires by default. Machines do not stage an expired release.
 const DEFAULT_LIFETIME_DAYS: u32 = 365;
@@ -140,6 +142,7 @@ pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
 pub fn build_test_release(
     cache: &Cache,
     inputs: &ReleaseInputs,
+    keys: &SigningKeyStore,
     path: &Path,
     change_files: impl FnOnce(&mut BTreeMap<String, PathBuf>),
 ) -> Result<()> {
@@ -148,7 +151,7 @@ pub fn build_test_release(
     let kubeboot = components.files.remove("bin/kubeboot").context("A release needs bin/kubeboot")?;
     let tree = ReleaseTree::new(&components, kubeboot, pause::build_archive(cache, false)?);
     let assembled = assemble::assemble_quickly(&tree, &path.with_extension("erofs"), components.kubernetes.released)?;
-    sign_release(assembled, &components, inputs, &SigningKeyStore::open(cache)?, path)
+    sign_release(assembled, &components, inputs, keys, path)
 }
 
 fn sign_release(
@@ -254,6 +257,13 @@ fn build_manifest(
     let version: ReleaseVersion = format!("{}-{}", kubernetes.version, inputs.build).parse()?;
     let first_release = |minor| ReleaseVersion { minor, patch: 0, build: 0, ..version };
     let removed = REMOVED_APIS.iter().filter(|(minor, _)| *minor == version.format_minor());
+    if version.minor > LAST_KNOWN_MINOR && inputs.removed_apis.is_empty() {
+        eprintln!(
+            "[warn] The builder does not know which APIs Kubernetes {} removes, so no upgrade checks for their objects. \
+             Fix: take them from its release notes, and give each with --removed-api",
+            version.format_minor()
+        );
+    }
     let created = kubernetes.released;
     let manifest = ReleaseManifest {
         format: FORMAT,

@@ -49,12 +49,11 @@ pub fn pack_os_image(
     let (assembled, keys) = (assemble::pad_and_hash_image(erofs, sha256)?, SigningKeyStore::open(cache)?);
     let manifest = ReleaseManifest {
         os_image: Some(OsImageInfo {
-            keys: ReleaseKeys::parse(&keys.public_keys()?)?.ids(),
+            keys: ReleaseKeys::parse(&keys.list_unrevoked_keys(&release.revoked_keys)?)?.ids(),
             root_hash: OsImageInfo::parse_root_hash(&image.command_line()?),
             ..options.describe_image()
         }),
         needs_reboot: true,
-        revoked_keys: Vec::new(),
         removed_apis: Vec::new(),
         ..build_manifest(&collect_components(cache, &release.source)?, release, &assembled)?
     };

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use model::etcd::snapshots::{BackupVersions, SnapshotKind};
 use model::exit::Exit;
+use model::node_removal::list_drain_warnings;
 use model::paths;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, RECIPIENT_KEY_TYPES, ResetTarget};
@@ -26,6 +27,8 @@ use crate::upgrade::cluster::store;
 use crate::upgrade::requests;
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 
+/// A reboot is often wanted because the API hangs, and must not wait long for its warnings.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long etcd must be without a quorum before a restore.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -124,6 +127,13 @@ fn dispatch_request(
                 wake_supervisor(root);
             }
             result
+        }
+        MaintenanceRequest::DrainWarnings { name, action, drain_timeout } => {
+            let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}");
+            let list_pods = || this_node.api_client(root)?.get_with_timeout(&path, WARNINGS_TIMEOUT);
+            let pods = list_pods().map_err(HostError::from)?;
+            let drains = *action == NodeAction::Drain || maintenance::has_other_nodes(root, &this_node)?;
+            Ok(write_json(sink, &list_drain_warnings(&pods, drain_timeout.filter(|_| drains).map(u64::from)))?)
         }
         MaintenanceRequest::ResetTarget {} => {
             let control_plane = this_node.is_control_plane();
@@ -269,21 +279,30 @@ fn send_backup(
     others: &[String],
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
-    let admins = admins.iter().filter(|key| RECIPIENT_KEY_TYPES.contains(&key.kind)).map(AdminKeyLine::text);
-    let recipients: Vec<_> = admins.chain(others.iter().cloned()).collect();
+    let recipients = list_recipients(admins, others);
     if recipients.is_empty() {
         let reason = "no known admin has a key of the type ssh-ed25519 or ssh-rsa";
         return Err(refuse(reason, "name a key that can open the backup with --recipient."));
     }
-    let versions = BackupVersions {
+    let send = |part: &[u8]| sink.write_part(part).map_err(MaintenanceError::from);
+    let versions = describe_versions(root, this_node)?;
+    backup::stream_backup(root, this_node, &versions, &recipients, send).map(|()| Exit::Success.code())
+}
+
+/// Lists the admins for whom age can encrypt, and then `others`.
+pub(super) fn list_recipients(admins: &[AdminKeyLine], others: &[String]) -> Vec<String> {
+    let admins = admins.iter().filter(|key| RECIPIENT_KEY_TYPES.contains(&key.kind)).map(AdminKeyLine::text);
+    admins.chain(others.iter().cloned()).collect()
+}
+
+pub(super) fn describe_versions(root: &SystemRoot, this_node: &ThisNode) -> Result<BackupVersions, HostError> {
+    Ok(BackupVersions {
         release: this_node.release.effective_version().map_err(HostError::unexpected)?,
         // A machine whose release can't be read needs its backup all the more.
         components: requests::gather_facts(root, this_node, 0)
             .map(|it| it.running.manifest.components)
             .unwrap_or_default(),
-    };
-    let send = |part: &[u8]| sink.write_part(part).map_err(MaintenanceError::from);
-    backup::stream_backup(root, this_node, &versions, &recipients, send).map(|()| Exit::Success.code())
+    })
 }
 
 /// Limits how often a loop sends keepalives, each of which looks the admin up.

@@ -12,6 +12,7 @@ mod passphrase;
 pub mod recorded_admins;
 pub mod removal;
 pub mod reset;
+pub mod scheduled_backup;
 pub mod service;
 pub mod session;
 pub mod ssh_identity;

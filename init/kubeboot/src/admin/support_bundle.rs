@@ -1,6 +1,7 @@
 //! The support bundle: a gzipped tar archive with what is needed to find a fault. It contains public records and
 //! what the machine reports about itself. No file that holds a key is opened, and all text is redacted.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use flate2::Compression;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use crate::admin::inspection::run_inspection;
 use crate::admin::output::{self, AnswerSink, Programs};
 use crate::admin::store::ClusterApi;
-use crate::api_client::paging::collect_items;
+use crate::api_client::paging::visit_items;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process};
 
@@ -115,21 +116,11 @@ pub fn write_bundle(
     }
     let Some(cluster_api) = cluster_api else { return bundle.finish() };
     for (name, path, fields) in [
-        ("nodes.json", "/api/v1/nodes", NODE_FIELDS),
-        ("pods.json", "/api/v1/pods", POD_FIELDS),
-        ("leases.json", "/apis/coordination.k8s.io/v1/leases", LEASE_FIELDS),
+        ("nodes", "/api/v1/nodes", NODE_FIELDS),
+        ("pods", "/api/v1/pods", POD_FIELDS),
+        ("leases", "/apis/coordination.k8s.io/v1/leases", LEASE_FIELDS),
     ] {
-        // Text needs a fraction of the memory that parsed objects need.
-        let items = collect_items(
-            |path| cluster_api.get(path),
-            path,
-            |item| Some(format!("{:#}", select_fields(item, fields))),
-        );
-        let summary = match items {
-            Ok(items) => format!("[\n{}\n]\n", items.join(",\n")),
-            Err(reason) => format!("{:#}\n", json!({"error": reason.to_string()})),
-        };
-        bundle.add_file(name, summary.into_bytes())?;
+        bundle.add_list(name, cluster_api, path, fields)?;
     }
     bundle.finish()
 }
@@ -155,6 +146,32 @@ impl BundleWriter<'_> {
             self.sink.write_part(&compressed)?;
         }
         self.sink.keep_alive()
+    }
+
+    /// Writes a list as `NAME.json`, and goes on in `NAME-2.json` and so on before a file would be cut.
+    fn add_list(&mut self, name: &str, api: &dyn ClusterApi, path: &str, fields: &[&str]) -> Result<(), AbortError> {
+        let (mut items, mut number, mut written) = (String::new(), 0, Ok(()));
+        let mut add_part = |text: String| {
+            number += 1;
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            self.add_file(&format!("{name}{suffix}.json"), text.into_bytes())
+        };
+        let listed = visit_items(
+            |path| api.get(path),
+            path,
+            |item| {
+                if items.len() > MAX_FILE_SIZE / 2 {
+                    written = add_part(format!("[\n{}\n]\n", std::mem::take(&mut items)));
+                }
+                items += &format!("{}{:#}", if items.is_empty() { "" } else { ",\n" }, select_fields(item, fields));
+                if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            },
+        );
+        written?;
+        add_part(match listed {
+            Ok(_) => format!("[\n{items}\n]\n"),
+            Err(reason) => format!("{:#}\n", json!({"error": reason.to_string()})),
+        })
     }
 
     fn add_program_output(&mut self, name: &str, program: &str, arguments: &[&str]) -> Result<(), AbortError> {

@@ -12,6 +12,7 @@ use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::exit::Exit;
 use model::health::HealthCheckResult;
 use model::newer_data::ReadError;
+use model::release::signature::SignatureError;
 use model::release::{ReleaseKeys, ReleaseReadError};
 use model::slots::{SlotState, StagedFileState};
 use model::upgrade::plan::{UpgradeFacts, plan_upgrade};
@@ -148,6 +149,10 @@ fn store_file(
 fn explain_read_error(error: ReleaseReadError) -> MaintenanceError {
     match error {
         ReleaseReadError::Io(error) => HostError::from(error).context("can't read the release").into(),
+        error @ ReleaseReadError::Signature(SignatureError::UnknownKey { .. }) => refuse(
+            error,
+            "get the file from whoever signs this machine's releases. If that key is your new one: kubeboot release trust",
+        ),
         error => refuse(error, "get the file again, from whoever signs this machine's releases."),
     }
 }
@@ -186,6 +191,10 @@ pub(super) fn steer_cluster_upgrade(
         Ok(ClusterUpgradeView::new(object, nodes, &this_node.node.name, now))
     };
     let view = run_with_keepalives(sink, || store::update_object(&api, steer))?;
+    // The admin's next command may bring a release of that key.
+    if matches!(command, Some(UpgradeCommand::TrustKeys(_))) {
+        crate::upgrade::cluster::keys::adopt_keys(root, &store::read_object(&api)?.state)?;
+    }
     Ok(write_json(sink, &view.map_err(|refusal: CommandRefusal| refuse(&refusal, refusal.suggest_fix()))?)?)
 }
 

@@ -4,7 +4,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
@@ -24,15 +23,16 @@ use crate::release::releases::list_stored_files;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, runtime, supervise, wait};
+use crate::upgrade::cluster::leases::LeaseController;
 use crate::upgrade::cluster::steps::StepHindrance;
-use crate::upgrade::cluster::{distribution, rollout, steps, store};
+use crate::upgrade::cluster::{distribution, keys, rollout, steps, store};
 use crate::upgrade::supervisor_channel::read_release_status;
-use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use model::cluster_upgrade::holder::judge_step;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{NodeReport, StepProgress};
 use model::cluster_upgrade::{Rollout, UpgradeLease, UpgradeState, limit_text, object};
 use model::paths;
+use model::upgrade::scheduled_pod;
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::info;
 
@@ -44,8 +44,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Each lease that ends wakes all control planes, so without this pause a large cluster would be listed all the time.
 const PAUSE_PER_LISTED_NODE: Duration = Duration::from_millis(5);
-/// The Nodes of up to this many holders are read one by one.
-const MAX_SINGLE_READS: usize = 10;
 const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a step may keep failing to begin before it stops the rollout.
 const RETRY_LIMIT: Duration = Duration::from_secs(120);
@@ -82,6 +80,7 @@ struct Memory {
     /// None if the object may have changed.
     object: Option<UpgradeObject>,
     published: Option<NodeReport>,
+    leases: LeaseController,
     next_resync: Duration,
     /// The configuration with which the channel was last read, and when that is due again.
     channel_check: (BTreeMap<String, String>, Duration),
@@ -115,9 +114,15 @@ impl Participant {
         let api = self.api.api();
         self.resync_if_due(&api)?;
         let object = self.memory.object.take().map_or_else(|| store::read_object(&api), Ok)?;
+        // A full disk must not keep the node from its report.
+        let adopted = keys::adopt_keys(&self.root, &object.state);
         let is_busy = self.follow_lease(&api, &object.state)?;
         let (start, controls) = (clock::monotonic(), self.this_node.is_control_plane() && !is_busy);
-        let listed = if controls && object.state.rollout.is_some() { control_rollout(&api)? } else { 0 };
+        let listed = if controls && object.state.rollout.is_some() { self.memory.leases.advance(&api)? } else { 0 };
+        if controls {
+            keys::publish_keys(&self.root, &api, &object.state)?;
+        }
+        adopted?;
         // Listing thousands of nodes takes seconds, and must remain a small part of an API server's work.
         let cost = clock::monotonic() - start;
         let until_change = match object.state.find_running_rollout().is_none() {
@@ -149,6 +154,12 @@ impl Participant {
         if self.this_node.is_control_plane() {
             self.api.ensure_namespace()?;
             object::build_reader_role().iter().try_for_each(|object| api.apply(object).map(drop))?;
+        }
+        // An admission policy may refuse these. Trials then do without their check.
+        if self.this_node.is_control_plane()
+            && let Err(error) = scheduled_pod::build_objects().iter().try_for_each(|object| api.apply(object).map(drop))
+        {
+            info!("trials can't have a pod scheduled: {error}");
         }
         let marker = self.root.path(paths::RESTORE_MARKER);
         if files::exists(&marker) {
@@ -227,23 +238,4 @@ impl Participant {
         self.memory.channel_check = (object.data.clone(), clock::monotonic() + CHANNEL_INTERVAL);
         Ok(())
     }
-}
-
-/// Ends and grants leases. Returns how many Nodes it has listed for that.
-fn control_rollout(api: &ApiClient) -> Result<u32, HostError> {
-    let object = store::read_object(api)?;
-    let leases = &object.state.leases;
-    if leases.len() <= MAX_SINGLE_READS
-        && object.has_current_labels()
-        && only_waits_for_holders(&object, &store::read_nodes(api, leases.keys())?)
-    {
-        return Ok(0);
-    }
-    let listed = Cell::new(0);
-    let Ok(()) = store::update_object(api, |object, nodes| {
-        listed.update(|count| count + nodes.len() as u32);
-        advance_rollout(object, nodes, clock::unix_seconds());
-        Ok::<_, Infallible>(())
-    })?;
-    Ok(listed.get())
 }

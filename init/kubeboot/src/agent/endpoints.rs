@@ -91,6 +91,22 @@ impl Agent<'_> {
         reply
     }
 
+    /// A restored cluster knows neither the Node nor the record of a worker that joined later. Any enrolment brings the
+    /// record back, as long as the worker's statement is valid.
+    pub(super) fn restore_record(&mut self) -> Result<(), HostError> {
+        if self.api().get_optional(&format!("/api/v1/nodes/{}", self.this_node.node.name))?.is_some() {
+            self.has_asked_for_record = false;
+        } else if !self.has_asked_for_record {
+            match self.ask_control_planes() {
+                MembershipReply::Unavailable(reason) => return Err(HostError::unexpected(reason)),
+                MembershipReply::Rejected(report) => warn!("{}", report.to_line()),
+                MembershipReply::Confirmed(_) => {}
+            }
+            self.has_asked_for_record = true;
+        }
+        Ok(())
+    }
+
     pub(super) fn maintain_mesh(&mut self) {
         self.serve_admins();
         // Without another server, the balancer keeps the connection of a watch open, so the watch notices nothing.

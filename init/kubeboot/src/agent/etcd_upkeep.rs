@@ -41,6 +41,8 @@ fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
     let client = EtcdClient::new(root, &format_client_url(select_loopback_address(this_node.node.address)))?;
     // The health checks report a member that does not answer.
     let Ok(status) = client.read_status() else { return Ok(()) };
+    // Without a quorum this fails, and a snapshot is needed all the more.
+    let address_change = client.update_own_address(status.id, this_node.node.address);
     let is_upgrading =
         || find_lease_holder(root, this_node).is_some() || read_release_status(root).is_ok_and(|it| !it.is_settled());
     let mut steps = (0..MAX_STEPS).map(|_| upkeep::take_upkeep_step(root, &client, is_upgrading));
@@ -51,5 +53,5 @@ fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
         let name = snapshots::take_scheduled_snapshot(root, &this_node.node).context("take a scheduled snapshot")?;
         info!("took the snapshot {name} of etcd");
     }
-    last_step.map(drop)
+    address_change.and(last_step.map(drop))
 }

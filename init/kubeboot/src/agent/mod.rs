@@ -3,10 +3,11 @@
 //!
 //! The agent has one loop in one thread, which runs the tasks of `schedule`. A task runs when `watches` reports a
 //! change of its objects, or when its interval has passed. A task that fails is retried with backoff. The mesh,
-//! discovery, etcd's upkeep, the cluster's upgrade and the server for admins and joining machines have threads of their
+//! discovery, etcd's upkeep, backups, the cluster's upgrade and the server for admins and joining machines have threads of their
 //! own.
 
 mod admin_server;
+mod backups;
 pub mod balancer;
 mod clock_watch;
 mod cluster_upgrade;
@@ -24,11 +25,13 @@ use std::time::Duration;
 
 use clock_watch::{ClockStep, ClockWatch};
 use kubelet_restart::ReplacedCertificate;
+use model::certificates::expiry::CertificateStatus;
 use model::certificates::{LeafCertificate, ValidityState};
 use model::cluster_upgrade::report::has_older_control_plane;
 use model::console_text::LastMessage;
 use model::exit::Exit;
 use model::kubernetes::addons;
+use model::paths;
 use model::timeline::{EventKind, StepOutcome};
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use schedule::{AgentTask, Schedule};
@@ -101,6 +104,8 @@ struct Agent<'a> {
     last_lookup_result: LastMessage,
     /// The kubelet's previous client certificate, unless the kubelet has restarted since.
     replaced_certificate: Option<ReplacedCertificate>,
+    /// Whether a control plane has answered this worker since its Node went missing.
+    has_asked_for_record: bool,
     /// The nodes between which a replica of CoreDNS was last asked to move.
     tried_dns_move: Option<(String, serde_json::Value)>,
 }
@@ -122,6 +127,7 @@ impl<'a> Agent<'a> {
             api_silent_since: None,
             last_lookup_result: LastMessage::default(),
             replaced_certificate: None,
+            has_asked_for_record: false,
             tried_dns_move: None,
         })
     }
@@ -155,6 +161,10 @@ impl<'a> Agent<'a> {
             .context("start a thread for a watch")?;
         cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client)
             .context("start a thread for upgrades")?;
+        if self.this_node.is_control_plane() {
+            backups::start_thread(self.root, &self.this_node, &self.api_client)
+                .context("start a thread for backups")?;
+        }
         self.schedule.set_next_run(AgentTask::Renewals, clock::monotonic() + FIRST_RENEWAL_DELAY);
         let (mut last_warning, mut logged_error) = (LastMessage::default(), LastMessage::default());
         loop {
@@ -246,6 +256,7 @@ impl<'a> Agent<'a> {
             AgentTask::Enrolment => self.open_enrolment(),
             AgentTask::Admins => self.record_admins(),
             AgentTask::Renewals => self.renew_certificates(events),
+            AgentTask::Record => self.restore_record().map(|()| true),
             AgentTask::Endpoints => self.update_endpoints().map(|()| true),
             AgentTask::MeshRecords => self.publish_mesh_records(),
             AgentTask::Mesh => {
@@ -344,10 +355,23 @@ impl<'a> Agent<'a> {
         }
         self.restart_kubelet_if_locked_out();
         if !renewed.messages.is_empty() {
+            self.restart_flanneld_for_new_authority(&before);
             // The agent's own client certificate may be among the renewed ones.
             self.api_client.set_api(Arc::new(self.this_node.api_client(self.root)?));
         }
         Ok(true)
+    }
+
+    /// client-go reloads an authority from version 0.36 on, and flannel has an earlier one.
+    fn restart_flanneld_for_new_authority(&self, before: &[CertificateStatus]) {
+        let find_end = |list: &[CertificateStatus]| {
+            list.iter().find(|it| it.path == paths::CLUSTER_CA).and_then(|it| Some(it.validity?.not_after))
+        };
+        if find_end(&renewal::list_certificates(self.root, &self.this_node).0) > find_end(before)
+            && let Err(error) = systemd::restart_unit_if_running("flanneld.service")
+        {
+            warn!("flanneld was not restarted for the renewed authority: {error}");
+        }
     }
 
     fn restart_kubelet_if_locked_out(&mut self) {

@@ -34,6 +34,8 @@ pub enum AgentTask {
     RemovedNodes,
     ExpiredTokens,
     Renewals,
+    /// Lets a worker whose Node is missing ask to be recorded again, as it must after a restore.
+    Record,
     /// Updates the addresses of the API servers. A worker's balancer uses them, and so does a control plane that
     /// returns and needs another one to ask.
     Endpoints,
@@ -64,6 +66,7 @@ const CONTROL_PLANE_TASKS: &[(AgentTask, Duration)] = &[
 /// The tasks of a worker. They change no objects of the cluster but its own pods.
 const WORKER_TASKS: &[(AgentTask, Duration)] = &[
     (AgentTask::Endpoints, RESYNC_INTERVAL),
+    (AgentTask::Record, RESYNC_INTERVAL),
     (AgentTask::Renewals, RENEWAL_INTERVAL),
     (AgentTask::Mesh, LOCAL_INTERVAL),
     (AgentTask::NameServers, LOCAL_INTERVAL),

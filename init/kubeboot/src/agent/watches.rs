@@ -30,7 +30,7 @@ pub type DependentTasks = &'static [AgentTask];
 fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, DependentTasks)> {
     use AgentTask::*;
     if !is_control_plane {
-        return vec![(WatchTarget::api_servers(), &[Endpoints])];
+        return vec![(WatchTarget::api_servers(), &[Endpoints, Record])];
     }
     let records = |kinds: &[&str]| {
         WatchTarget::new(CONFIG_MAPS_PATH, format!("labelSelector={KIND_LABEL} in ({})", kinds.join(",")))

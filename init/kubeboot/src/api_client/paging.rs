@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::sys::error::HostError;
 
 /// Pages of this many objects stay below the limit of a response, even if each has all the annotations that it may.
-const PAGE_LENGTH: usize = 100;
+pub const PAGE_LENGTH: usize = 100;
 /// Enough for the 150,000 pods that Kubernetes supports, several times over.
 const MAX_PAGES: usize = 5000;
 

@@ -194,6 +194,8 @@ pub struct BootContext {
     pub goal: BootGoal,
     /// MTU of the interface that has the node's address, in bytes.
     pub mtu: u32,
+    /// Whether the machine has the memory that its role requires.
+    has_required_memory: bool,
 }
 
 /// What a machine should become.
@@ -274,7 +276,9 @@ impl BootContext {
             Role::Worker => BootGoal::joined_node(config, node, NodeRole::Worker)?,
             Role::ControlPlane => BootGoal::joined_node(config, node, NodeRole::ControlPlane)?,
         };
-        Ok(BootContext { goal, mtu: address.mtu })
+        let has_required_memory =
+            facts.memory.known().is_some_and(|bytes| *bytes >= preflight::find_memory_needs(role).0);
+        Ok(BootContext { goal, mtu: address.mtu, has_required_memory })
     }
 
     /// The settings that apply.
@@ -349,6 +353,8 @@ impl BootContext {
             membership: read_membership(root)?,
             mtu: self.mtu,
             var_bytes: node_files::measure_var(root),
+            reserves_memory: self.has_required_memory,
+            keeps_previous_etcd: release.as_ref().is_some_and(|release| release.keeps_previous_etcd),
             has_host_ca_certs: node_files::has_host_ca_certs(root),
             emulated_version: release.and_then(|release| release.emulated_version),
             startup_file_digests: node_files::digest_startup_files(root),
@@ -459,7 +465,7 @@ fn describe_wait(report: &preflight::PreflightReport, timeout: &TimeoutError) ->
 }
 
 /// Returns the identity of the node: the pinned one if the facts include it, else the current one. The address always
-/// comes from the facts: it is the pinned one, or a worker's new one.
+/// comes from the facts: it is the pinned one, or the new one of a machine that has lost it.
 fn identify_node(root: &SystemRoot, facts: &Facts, settings: &Settings, address: std::net::IpAddr) -> NodeIdentity {
     let pinned =
         facts.pinned.as_ref().and_then(|_| files::read_optional(&root.path(paths::NODE_IDENTITY)).ok().flatten());

@@ -14,6 +14,7 @@ use crate::cli::target::Target;
 
 const AFTER_RESTORE: &str = "The machine reboots, and starts etcd from the snapshot as its only member.\n\
     The data of now becomes a snapshot replaced-N: to undo this, restore that one.\n\
+    Workers that joined after the snapshot return by: kubeboot --node WORKER node reboot NAME --without-drain\n\
     Keep the other control planes switched off. Remove each with kubeboot node remove, reset it, and let it join again.";
 
 #[derive(Debug, clap::Args)]

@@ -1,7 +1,9 @@
-//! `kubeboot release`: lists a machine's releases, and inspects or verifies release files.
+//! `kubeboot release`: lists a machine's releases, inspects or verifies release files, and adds signing keys.
 
 use std::path::{Path, PathBuf};
 
+use crate::cli::upgrade::cluster::steer_upgrade;
+use model::cluster_upgrade::commands::UpgradeCommand;
 use model::exit::Exit;
 use model::health::HealthCheckResult;
 use model::paths;
@@ -50,11 +52,22 @@ enum ReleaseCommand {
         #[arg(long, value_name = "FILE", requires = "file")]
         keys: Option<PathBuf>,
     },
+    /// Let all nodes of the cluster trust further signing keys, as after the loss of the old ones
+    #[command(after_help = "Example:\n  \
+        kubeboot --node 10.0.0.10 release trust ~/.local/share/kubeboot/keys/release.pub\n\n\
+        Only a release that is built with --revoke-key ends the trust.")]
+    Trust {
+        /// The minisign public keys, one per line
+        file: PathBuf,
+    },
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
     let result = match &args.command {
         ReleaseCommand::List => list_releases(args.output, target),
+        ReleaseCommand::Trust { file } => read_keys(file, "No key was added").and_then(|keys| {
+            steer_upgrade(target, Some(UpgradeCommand::TrustKeys(keys.into_keys())), false, args.output)
+        }),
         ReleaseCommand::Inspect { file } => inspect_file(args.output, file),
         ReleaseCommand::Verify { file: Some(_), .. } if target.first_flag().is_some() => {
             let fix = "leave out --node. To ask whether a machine accepts a file: kubeboot upgrade FILE --plan";
@@ -116,15 +129,18 @@ fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError>
     print_result(output, &json!({"digest": digest, "manifest": manifest}), &text).map(|()| Exit::Success)
 }
 
-fn verify_file(path: &Path, keys: Option<&Path>) -> Result<HealthCheckResult, CommandError> {
-    let key_file = keys.unwrap_or(Path::new(paths::RELEASE_KEYS));
+fn read_keys(file: &Path, summary: &str) -> Result<ReleaseKeys, CommandError> {
     let reject = |reason: String| {
-        let fix =
-            "name the public keys with --keys. The builder writes its own to ~/.local/share/kubeboot/keys/release.pub.";
-        build_error(Exit::BadInput, "Nothing was verified", format!("{}: {reason}", key_file.display()), fix)
+        let fix = "name a file with public keys; for release verify, with --keys. The builder writes its own to \
+            ~/.local/share/kubeboot/keys/release.pub.";
+        build_error(Exit::BadInput, summary, format!("{}: {reason}", file.display()), fix)
     };
-    let text = read_public_key_file(key_file).map_err(|error| reject(error.to_string()))?;
-    let keys = ReleaseKeys::parse(&text).map_err(|error| reject(error.to_string()))?;
+    let text = read_public_key_file(file).map_err(|error| reject(error.to_string()))?;
+    ReleaseKeys::parse(&text).map_err(|error| reject(error.to_string()))
+}
+
+fn verify_file(path: &Path, keys: Option<&Path>) -> Result<HealthCheckResult, CommandError> {
+    let keys = read_keys(keys.unwrap_or(Path::new(paths::RELEASE_KEYS)), "Nothing was verified")?;
     let verify = || IncomingRelease::open(&mut open_regular_file(path)?, &keys)?.verify_blocks();
     let result =
         verify().map(|release| format!("release {}, signed by the key {}", release.manifest.version, release.key));

@@ -1,19 +1,25 @@
 //! Observes the state that the health checks evaluate.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
 
 use model::health::{self, ExpectedState, ObservedNode, ObservedPod, ObservedState, parse_node, parse_pods};
 use model::kubernetes::containerd::CONTAINER_STATE_DIR;
+use model::kubernetes::static_pods::POD_PORTS;
+use model::paths;
 
 use crate::api_client::{ApiClient, ApiError};
 use crate::cluster::probe;
 use crate::node::ThisNode;
-use crate::sys::files;
 use crate::sys::root::SystemRoot;
+use crate::sys::tcp::check_port;
+use crate::sys::{clock, files};
 
 /// etcd's health port on loopback, plain HTTP (`--listen-metrics-urls` in kubeadm).
 const ETCD_HEALTH_PORT: u16 = 2381;
+/// The seconds after which a kubelet has created a mirror pod, unless an admission policy or a webhook refuses it.
+const MIRROR_POD_TIME: u64 = 90;
 const KUBE_PROXY_HEALTH_PORT: u16 = 10256;
 /// API path of the endpoints of the Service kube-dns.
 const DNS_ENDPOINTS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices\
@@ -73,6 +79,10 @@ impl HealthObserver {
         &self.expected
     }
 
+    pub fn api(&self) -> &ApiClient {
+        &self.api
+    }
+
     /// The state that was observed last.
     pub fn observed(&self) -> &ObservedState {
         &self.observed
@@ -102,6 +112,7 @@ impl HealthObserver {
         self.observed.flannel = Some(self.read_flannel_lease());
         self.observed.kube_proxy = Some(self.check_endpoint(KUBE_PROXY_HEALTH_PORT, "/healthz"));
         self.observed.pods = Some(no_answer.map_or_else(|| self.list_pods(), Err));
+        self.observed.hidden_static_pods = self.list_hidden_static_pods();
         if let Some(name) = &self.expected.dns_name {
             self.observed.dns = Some(self.check_dns(name));
         }
@@ -142,6 +153,7 @@ impl HealthObserver {
         }
         // Pods are listed every time, because a list does not show that another pod is still missing.
         self.observed.pods = Some(self.list_pods());
+        self.observed.hidden_static_pods = self.list_hidden_static_pods();
         if let Some(name) = &self.expected.dns_name
             && !has_passed(&self.observed.dns)
         {
@@ -199,6 +211,20 @@ impl HealthObserver {
         let pods = self.api.get(&path).map_err(|error| error.to_string())?;
         // List the containers after the pods: every container that the answer reports as running had started before.
         Ok(parse_pods(&pods, &list_started_containers(&self.root)))
+    }
+
+    /// Lists the static pods that listen on their ports, but have had no mirror pod for long.
+    fn list_hidden_static_pods(&self) -> Vec<String> {
+        let Some(Ok(pods)) = &self.observed.pods else { return Vec::new() };
+        let is_hidden = |(name, port): &(&String, u16)| {
+            let manifest = self.root.path(paths::MANIFESTS).join(format!("{name}.yaml")).metadata();
+            let age = manifest.map_or(0, |it| it.mtime().unsigned_abs().abs_diff(clock::unix_seconds()));
+            let listens = |address: &IpAddr| check_port((*address, *port).into()).is_ok();
+            !pods.iter().any(|pod| pod.name == format!("{name}-{}", self.expected.node_name))
+                && age > MIRROR_POD_TIME
+                && [Ipv4Addr::LOCALHOST.into(), self.loopback_address].iter().any(listens)
+        };
+        self.expected.static_pods.iter().zip(POD_PORTS).filter(is_hidden).map(|(name, _)| name.clone()).collect()
     }
 
     fn check_endpoint(&self, port: u16, path: &str) -> Result<String, String> {

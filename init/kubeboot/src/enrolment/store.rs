@@ -166,6 +166,17 @@ impl EnrolmentStore {
         }
     }
 
+    /// Gives a node's record its new address. A record that was removed stays away.
+    ///
+    /// # Errors
+    /// A request failed.
+    pub fn update_address(&self, record: &NodeRecord) -> Result<(), HostError> {
+        let has_moved = |old: &NodeObject| old.record.public_key == record.public_key && old.record != *record;
+        let Some(old) = self.find_node(&record.name)?.filter(has_moved) else { return Ok(()) };
+        let object = NodeObject { record: record.clone(), ..old };
+        self.config_maps.send_request(&ApiRequest::Update(object.to_json())).map(drop)
+    }
+
     /// Creates a token's object. Returns false if one with its name exists.
     ///
     /// # Errors

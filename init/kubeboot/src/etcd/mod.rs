@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it runs etcd and copies its data")]
 
 pub mod backup;
+pub mod bucket;
 mod data_directory;
 mod joining;
 pub mod offline_backup;
@@ -102,6 +103,18 @@ impl EtcdClient {
     /// The member does not answer, or has no quorum.
     pub fn list_members(&self) -> Result<Vec<Member>, HostError> {
         Member::parse_list(&self.send_request(etcd::list_members())?).map_err(HostError::unexpected)
+    }
+
+    /// Records this machine's address for its own member, which has this id. A member that has moved still reaches the
+    /// others, and they answer on its connections, so it has a quorum before they know its address.
+    ///
+    /// # Errors
+    /// The member has no quorum.
+    pub fn update_own_address(&self, id: u64, address: IpAddr) -> Result<(), HostError> {
+        let Some(request) = etcd::plan_address_change(&self.list_members()?, id, &format_peer_url(address)) else {
+            return Ok(());
+        };
+        self.send_request(request).map(|_| info!("this machine's member of etcd has the address {address} now"))
     }
 
     /// Removes a member.
@@ -283,6 +296,11 @@ fn promote_learner_via(
         MemberState::Voter => {}
         MemberState::Removed => return Ok(PromotionOutcome::Removed),
         MemberState::Learner => {
+            if let Some(request) = etcd::plan_address_change(&members, membership.id, &format_peer_url(node.address))
+                && let Err(reason) = etcd.send_request(url, request)
+            {
+                return Ok(PromotionOutcome::Pending(reason.to_string()));
+            }
             if let Some(updated) = joining::update_membership(root, membership, node, &members)? {
                 return Ok(PromotionOutcome::PeersChanged(updated));
             }

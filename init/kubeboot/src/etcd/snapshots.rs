@@ -19,6 +19,7 @@ use tracing::warn;
 use crate::etcd::snapshot_stream::SnapshotStream;
 use crate::etcd::{EtcdClient, format_client_url, format_peer_url};
 use crate::machine::disk::measure_disk_space;
+use crate::node::read_active_release;
 use crate::release::slot_table;
 use crate::sys::error::{Context, HostError};
 use crate::sys::files::flush::{flush_file, flush_file_system};
@@ -238,7 +239,8 @@ fn keep_replaced_database(root: &SystemRoot) -> io::Result<()> {
 fn run_etcdutl(root: &SystemRoot, verb: &str, file: &Path, flags: &[String]) -> Result<String, HostError> {
     let file = file.to_string_lossy();
     let arguments: Vec<&str> = ["snapshot", verb, &file].into_iter().chain(flags.iter().map(String::as_str)).collect();
-    let program = root.path(paths::RELEASE_MOUNT).join("bin/etcdutl");
+    let release = read_active_release(root).map_or(paths::RELEASE_MOUNT, |it| it.locate_program("etcdutl"));
+    let program = root.path(release).join("bin/etcdutl");
     let output = process::capture_output(&program.to_string_lossy(), &arguments, TOOL_TIMEOUT)?;
     match output.status.success() {
         true => Ok(output.stdout),

@@ -140,6 +140,7 @@ impl<'a> PlanExecutor<'a> {
             PlanStep::Identity => self.create_identity_key(),
             PlanStep::Cluster => self.create_cluster_record(),
             PlanStep::Authority { authority, .. } => self.create_authority(*authority),
+            PlanStep::RenewAuthority { authority, .. } => self.renew_authority(*authority),
             PlanStep::ServiceAccountKey { .. } => {
                 let pair = keys::generate_ecdsa_key()?;
                 self.stage_file(SERVICE_ACCOUNT_KEY, pair.private_key.as_bytes(), 0o600)?;
@@ -282,8 +283,16 @@ impl<'a> PlanExecutor<'a> {
         Ok(())
     }
 
+    fn renew_authority(&mut self, authority: CertificateAuthority) -> Result<(), StepErrorReason> {
+        let now = self.now;
+        let signer = self.load_signer(authority)?;
+        signer.renew(authority, now)?;
+        let certificate = signer.certificate.clone();
+        self.stage_file(authority.certificate_path(), certificate.as_bytes(), 0o644)
+    }
+
     /// Returns the authority that this executor created, or loads it from disk.
-    fn load_signer(&mut self, authority: CertificateAuthority) -> Result<&CertificateSigner, StepErrorReason> {
+    fn load_signer(&mut self, authority: CertificateAuthority) -> Result<&mut CertificateSigner, StepErrorReason> {
         if !self.signers.contains_key(&authority) {
             let signer = CertificateSigner::load(
                 &self.read_file(authority.certificate_path())?,
@@ -291,7 +300,7 @@ impl<'a> PlanExecutor<'a> {
             )?;
             self.signers.insert(authority, signer);
         }
-        self.signers.get(&authority).ok_or_else(|| StepErrorReason::State(format!("no authority {authority}")))
+        self.signers.get_mut(&authority).ok_or_else(|| StepErrorReason::State(format!("no authority {authority}")))
     }
 
     /// Stages a certificate and its key in the files that the leaf certificate uses.

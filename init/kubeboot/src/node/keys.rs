@@ -41,7 +41,7 @@ pub struct CertificateSigner {
     /// The authority's certificate, PEM.
     pub certificate: String,
     issuer: Issuer<'static, KeyPair>,
-    earliest_not_before: UnixSeconds,
+    validity: Validity,
 }
 
 /// A private key with its certificate or public key. Holds a secret, so it has no `Debug`.
@@ -64,16 +64,19 @@ pub fn create_authority(
     let failed = to_key_error("create a certificate authority");
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(&failed)?;
     let validity = Validity::of_authority(now, CertificateAuthority::LIFETIME, image_time);
+    let params = build_authority_params(authority, validity);
+    let certificate = params.self_signed(&key).map_err(&failed)?.pem();
+    let pair = PemKeyPair { public: certificate.clone(), private_key: Zeroizing::new(key.serialize_pem()) };
+    Ok((pair, CertificateSigner { certificate, issuer: Issuer::new(params, key), validity }))
+}
+
+fn build_authority_params(authority: CertificateAuthority, validity: Validity) -> CertificateParams {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, authority.common_name());
     let mut params = build_certificate_params(validity, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params.self_signed(&key).map_err(&failed)?.pem();
-    let pair = PemKeyPair { public: certificate.clone(), private_key: Zeroizing::new(key.serialize_pem()) };
-    let signer =
-        CertificateSigner { certificate, issuer: Issuer::new(params, key), earliest_not_before: validity.not_before };
-    Ok((pair, signer))
+    params
 }
 
 impl CertificateSigner {
@@ -89,7 +92,20 @@ impl CertificateSigner {
         let (certificate, key) = (text(certificate)?, Zeroizing::new(text(key)?));
         let key = KeyPair::from_pem(&key).map_err(|error| failed(error.to_string()))?;
         let issuer = Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| failed(error.to_string()))?;
-        Ok(CertificateSigner { certificate, issuer, earliest_not_before: inspected.validity.not_before })
+        Ok(CertificateSigner { certificate, issuer, validity: inspected.validity })
+    }
+
+    /// Signs the authority's own certificate again. Its name and its key stay, so the old and the new certificate verify
+    /// the same chains.
+    ///
+    /// # Errors
+    /// The crypto library fails.
+    pub fn renew(&mut self, authority: CertificateAuthority, now: UnixSeconds) -> Result<(), KeyError> {
+        let validity = self.validity.renewed_at(now, CertificateAuthority::LIFETIME);
+        let renewed = build_authority_params(authority, validity).self_signed(self.issuer.key());
+        self.certificate = renewed.map_err(to_key_error("renew a certificate authority"))?.pem();
+        self.validity = validity;
+        Ok(())
     }
 
     /// Generates a key and issues a certificate for it.
@@ -119,7 +135,7 @@ impl CertificateSigner {
     ) -> Result<String, KeyError> {
         let failed = to_key_error("sign a certificate");
         let mut validity = Validity::starting(now, request.lifetime);
-        validity.not_before = validity.not_before.max(self.earliest_not_before);
+        validity.not_before = validity.not_before.max(self.validity.not_before);
         let mut params = build_certificate_params(validity, build_subject(request));
         params.subject_alt_names = request.names.iter().map(convert_san).collect::<Result<_, _>>().map_err(&failed)?;
         params.use_authority_key_identifier_extension = true;

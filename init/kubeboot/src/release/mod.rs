@@ -13,7 +13,7 @@ pub mod sample;
 pub mod slot_table;
 pub mod staging;
 pub mod volume;
-mod web_client;
+pub mod web_client;
 
 #[cfg(test)]
 mod registry_tests;

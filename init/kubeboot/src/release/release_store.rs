@@ -91,7 +91,12 @@ impl ReleaseStore {
         active.kubelet_version = kubelet.as_ref().and(minor).map(|minor| minor.previous);
         active.emulated_version =
             slots.find_emulated_version(active.location, active.version.parse().map_err(HostError::unexpected)?);
-        replace_link(&self.root.path(paths::KUBELET_RELEASE_MOUNT), kubelet.as_deref().unwrap_or(mount_point))?;
+        let own_etcd =
+            || self.check_release(slots, active.location).ok().and_then(|it| it.verified.manifest.etcd_minor());
+        active.keeps_previous_etcd = active.emulated_version.is_some()
+            && kubelet.as_ref().is_some_and(|(_, previous)| previous.verified.manifest.etcd_minor() != own_etcd());
+        let kubelet = kubelet.as_ref().map_or(mount_point, |(path, _)| path);
+        replace_link(&self.root.path(paths::KUBELET_RELEASE_MOUNT), kubelet)?;
         replace_link(&self.root.path(paths::RELEASE_MOUNT), mount_point)?;
         write_active_release(&self.root, &active).map(|()| active)
     }
@@ -101,15 +106,15 @@ impl ReleaseStore {
         slots: &Slots,
         previous: ReleaseVersion,
         mount: MountRelease<'_>,
-    ) -> Option<PathBuf> {
-        // The lowest allowed release protects etcd's data, which no kubelet reads.
+    ) -> Option<(PathBuf, StoredRelease)> {
+        // The lowest allowed release protects etcd's data, which no kubelet reads. It rises only at the finish.
         let mut slots = slots.clone();
         slots.lowest_allowed = None;
         let mount_point = list_committed_releases(&slots)
             .into_iter()
             .filter_map(|(location, _)| self.check_release(&slots, location).ok())
             .filter(|release| release.verified.manifest.version == previous)
-            .find_map(|release| mount(&release).ok());
+            .find_map(|release| Some((mount(&release).ok()?, release)));
         if mount_point.is_none() {
             warn!("release {previous} can't be used, so the new kubelet runs early. Fix: finish the cluster's upgrade");
         }
@@ -163,6 +168,7 @@ impl StoredRelease {
             skipped: Vec::new(),
             emulated_version: None,
             kubelet_version: None,
+            keeps_previous_etcd: false,
         }
     }
 }

@@ -9,6 +9,7 @@ use model::release::manifest::{Digest, OsImageInfo};
 use model::release::{self, ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
 use model::upgrade::os_image::RunningOsImage;
 
+use crate::release::slot_table;
 use crate::sys::error::HostError;
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
@@ -59,14 +60,19 @@ pub fn find_lowest_allowed_release(root: &SystemRoot, keys: &ReleaseKeys) -> io:
         .max())
 }
 
-/// Reads the release keys that the image trusts.
+/// Reads the release keys of the image, and those that admins have added if its supervisor trusts them too.
 ///
 /// # Errors
 /// A message: the file is missing, contains no key, or has an invalid line.
 pub fn load_release_keys(root: &SystemRoot) -> Result<ReleaseKeys, HostError> {
     let describe_error = |error: HostError| error.context(paths::RELEASE_KEYS).advise("Fix: rebuild the image");
     let text = std::fs::read_to_string(root.path(paths::RELEASE_KEYS)).map_err(|error| describe_error(error.into()))?;
-    ReleaseKeys::parse(&text).map_err(|error| describe_error(HostError::unexpected(error)))
+    let mut keys = ReleaseKeys::parse(&text).map_err(|error| describe_error(HostError::unexpected(error)))?;
+    if read_os_image_info(root).is_ok_and(|image| image.trusts_added_keys()) {
+        // Without its table, a machine runs only the factory release.
+        keys.extend(slot_table::read_slots(root).unwrap_or_default().added_keys);
+    }
+    Ok(keys)
 }
 
 /// Describes the OS image that runs.

@@ -9,7 +9,7 @@ use model::registry::{TokenChallenge, parse_retry_after};
 use model::release::channel::MAX_INDEX_LENGTH;
 use model::settings::Settings;
 use model::{no_proxy, paths};
-use reqwest::blocking::{Client, RequestBuilder, Response};
+use reqwest::blocking::{Client, ClientBuilder, RequestBuilder, Response};
 use reqwest::{Proxy, StatusCode, Url, header};
 use serde_json::Value;
 
@@ -34,12 +34,7 @@ pub(super) struct RegistryLogin {
 
 impl WebClient {
     pub(super) fn new(root: &SystemRoot, settings: &Settings, timeout: Duration) -> Result<Self, HostError> {
-        let tls = configure_server_trust(root, settings.registry.extra_cas.join("\n").as_bytes())?;
-        let client = http::configure_client(tls)
-            .redirect(reqwest::redirect::Policy::limited(5))
-            .referer(false)
-            .timeout(timeout)
-            .proxy(configure_proxy(root, settings)?);
+        let client = configure_client(root, settings)?.redirect(reqwest::redirect::Policy::limited(5)).timeout(timeout);
         Ok(WebClient { client: client.build().map_err(http::extract_cause)?, timeout, login: None })
     }
 
@@ -97,6 +92,12 @@ impl WebClient {
         let token = answer["token"].as_str().or(answer["access_token"].as_str());
         token.map(str::to_owned).ok_or_else(|| io::Error::other("its answer has none"))
     }
+}
+
+/// Starts the configuration of a client with the machine's proxy and certificate authorities.
+pub fn configure_client(root: &SystemRoot, settings: &Settings) -> Result<ClientBuilder, HostError> {
+    let tls = configure_server_trust(root, settings.registry.extra_cas.join("\n").as_bytes())?;
+    Ok(http::configure_client(tls).referer(false).proxy(configure_proxy(root, settings)?))
 }
 
 /// reqwest's own list of exceptions knows neither `*.example.org` nor ports.

@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use model::certificates::{Sign, UnixSeconds};
 use model::cluster_records::objects::BootstrapTokens;
 use model::cluster_records::{BOOTSTRAP_WINDOW, NodeRecord};
+use model::kubernetes::network;
 use model::newer_data::ReadError;
 use model::paths;
 use model::release::ReleaseVersion;
@@ -24,7 +25,7 @@ use tracing::{info, warn};
 use crate::admin::control_plane::ControlPlaneAdmin;
 use crate::admin::service::AdminService;
 use crate::api_client::RenewableApiClient;
-use crate::api_client::config_maps::ConfigMapApi;
+use crate::api_client::config_maps::{CONFIG_MAPS_PATH, ConfigMapApi};
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
@@ -110,7 +111,7 @@ impl EnrolmentServer {
     }
 
     /// Prepares what admitting a machine requires: the namespace, the mesh key, the releases of the control planes,
-    /// the founder's own node record, and the bootstrap tokens. The agent repeats this in each round; existing
+    /// this node's own record, and the bootstrap tokens. The agent repeats this in each round; existing
     /// objects stay.
     ///
     /// # Errors
@@ -120,11 +121,10 @@ impl EnrolmentServer {
         self.admin_service.refresh_admins()?;
         issue::ensure_mesh_key(&self.root)?;
         self.update_releases()?;
+        let (node, public_key) = (&self.this_node.node, issue::ensure_node_key(&self.root)?.public_key());
+        let record =
+            NodeRecord { name: node.name.clone(), role: NodeRole::ControlPlane, public_key, address: node.address };
         if self.this_node.settings.role == Some(Role::Init) {
-            let public_key = issue::ensure_node_key(&self.root)?.public_key();
-            let node = &self.this_node.node;
-            let record =
-                NodeRecord { name: node.name.clone(), role: NodeRole::ControlPlane, public_key, address: node.address };
             // A machine that was restored from a backup may have the name of the control plane that it replaces.
             let is_predecessor = |old: NodeRecord| old.role == record.role && old.public_key != public_key;
             if self.this_node.settings.restore.is_some()
@@ -133,6 +133,8 @@ impl EnrolmentServer {
                 self.store.delete_node(&node.name)?;
             }
             self.store.record_node(&record, clock::unix_seconds())?;
+        } else {
+            self.store.update_address(&record)?;
         }
         self.create_bootstrap_tokens(clock::unix_seconds())
     }
@@ -196,6 +198,23 @@ impl EnrolmentServer {
         files::remove_file(&path).map_err(failed)
     }
 
+    /// Returns whether `count` other nodes have a Node, or a record and so will soon have one. The API server counts
+    /// a collection cheaply, so the records are listed only in a cluster that is nearly full.
+    fn has_other_nodes(&self, name: &str, count: u64) -> Result<bool, HostError> {
+        let api = self.api.api();
+        let has_enough = |path: &str| -> Result<bool, HostError> {
+            let list = api.get(&format!("{path}?limit=1"))?;
+            Ok(list["metadata"]["remainingItemCount"].as_u64().unwrap_or_default() + 1 >= count)
+        };
+        if api.get_optional(&format!("/api/v1/nodes/{name}"))?.is_some() {
+            return Ok(false);
+        }
+        let count_records = || -> Result<u64, HostError> {
+            Ok(self.store.list_nodes(&mut Vec::new())?.iter().filter(|node| node.record.name != name).count() as u64)
+        };
+        Ok(has_enough("/api/v1/nodes")? || (has_enough(CONFIG_MAPS_PATH)? && count_records()? >= count))
+    }
+
     /// Starts the server. It runs until the process ends.
     ///
     /// # Errors
@@ -241,6 +260,12 @@ impl server::ServerBackend for EnrolmentServer {
 
     fn record_admission(&self, admission: &Admission) -> Result<TransactionOutcome, HostError> {
         self.ensure_open()?;
+        if admission.is_new
+            && let Some(capacity) = network::count_node_blocks(&self.this_node.settings)
+            && self.has_other_nodes(&admission.node.name, capacity)?
+        {
+            return Ok(TransactionOutcome::PodCidrFull(capacity));
+        }
         self.store.record_admission(admission, clock::unix_seconds())
     }
 

@@ -73,6 +73,8 @@ struct Supervisor {
     swap_back: Duration,
     /// How often in a row a repeated trial has waited in vain for the node's earlier health.
     vain_waits: u32,
+    /// When the machine booted by its clock since that was last set, and how often the boot had been repeated by then.
+    last_clock_step: (u64, u32),
 }
 
 impl Supervisor {
@@ -83,6 +85,7 @@ impl Supervisor {
             store,
             progress,
             last_scrub: system.now(),
+            last_clock_step: (system.read_boot_time(), 0),
             system,
             has_seen_verity_error: false,
             canary: None,
@@ -120,6 +123,8 @@ impl Supervisor {
 
     /// Returns false if there was nothing to do.
     fn run_next_task(&mut self) -> Result<bool, HostError> {
+        // An admin may have added one.
+        self.store.keys = releases::load_release_keys(&self.root)?;
         self.scrub_active_release()?;
         let (slots, active) = (slot_table::read_slots(&self.root)?, node::read_active_release(&self.root)?);
         if let Some(task) = choose_os_image_task(&slots, releases::read_running_os_image(&self.root)?.version()) {

@@ -36,6 +36,8 @@ pub(super) trait System {
     /// Returns the monotonic time.
     fn now(&self) -> Duration;
     fn sleep(&self, pause: Duration);
+    /// Returns when the machine booted according to its clock.
+    fn read_boot_time(&self) -> u64;
     /// Shows a step on the console and the report channel.
     fn report_step(&self, step: String, outcome: StepOutcome, took: Duration);
 
@@ -68,6 +70,10 @@ pub(super) struct RealSystem {
 }
 
 impl System for RealSystem {
+    fn read_boot_time(&self) -> u64 {
+        crate::upgrade::surroundings::read_boot_time()
+    }
+
     fn now(&self) -> Duration {
         clock::monotonic()
     }

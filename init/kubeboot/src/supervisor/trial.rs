@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::health::{self};
 use model::slots::{ActiveRelease, ReleaseLocation, Slot, SlotContent, SlotEvent, SlotState, Slots, StagedFileState};
 use model::upgrade::checks::{find_failures, find_missing_witness, is_workload_check};
-use model::upgrade::surroundings::Disturbance;
+use model::upgrade::surroundings::{Disturbance, MAX_CLOCK_STEP};
 use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome};
 use protocol::admin::AbortError;
@@ -275,12 +275,18 @@ impl Supervisor {
 
     fn commit_release(&self, slots: &Slots, slot: Slot, reason: &str) -> Result<(), HostError> {
         let content = &slots.slots[&slot];
+        let release = self.store.check_release(slots, ReleaseLocation::Slot(slot));
         if slot == Slot::Os {
             Esp::open(&self.root)?.bless_entry(content.version)?;
-            return self.record_event((slot, content.digest), SlotEvent::Commit, reason).map(drop);
+            // The new image need not trust the key that has signed it.
+            let revoked = release.map(|it| it.verified.manifest.revoked_keys).unwrap_or_default();
+            let commit = |slots: &mut Slots| {
+                slots.revoked_keys.extend(revoked);
+                slots.apply_event((slot, content.digest), SlotEvent::Commit, reason, clock::unix_seconds())
+            };
+            return slot_table::update_slots(&self.root, commit).map(|slots| self.report_last_change(&slots));
         }
-        let release =
-            self.store.check_release(slots, ReleaseLocation::Slot(slot)).map_err(HostError::unexpected)?.verified;
+        let release = release.map_err(HostError::unexpected)?.verified;
         let active = node::read_active_release(&self.root)?;
         let slots = slot_table::update_slots(&self.root, |slots| {
             slots
@@ -302,12 +308,18 @@ impl Supervisor {
 
     /// A live trial can't show that a release boots, and without a boot no agent would accept a rollback. So the first
     /// boot still counts. Returns whether it has failed.
-    pub(super) fn judge_first_boot(&self, slots: &Slots, active: &ActiveRelease) -> Result<bool, HostError> {
+    pub(super) fn judge_first_boot(&mut self, slots: &Slots, active: &ActiveRelease) -> Result<bool, HostError> {
         let ReleaseLocation::Slot(slot) = active.location else { return Ok(false) };
         if slots.slots[&slot].unbooted_since.is_none_or(|boot| boot == active.boot_count) {
             return Ok(false);
         }
         let (state, restarts) = self.system.read_boot_state()?;
+        // The attempts before a step of the clock say nothing about the release.
+        let boot_time = self.system.read_boot_time();
+        if boot_time.abs_diff(self.last_clock_step.0) > MAX_CLOCK_STEP {
+            self.last_clock_step = (boot_time, restarts);
+        }
+        let restarts = restarts.saturating_sub(self.last_clock_step.1);
         let is_excused = || {
             TrialObserver::new(&self.root)
                 .map_or(true, |it| self.system.find_disturbance(&it).is_some_and(|it| it.can_crash("kubeboot")))

@@ -101,3 +101,8 @@ pub fn check_port(address: SocketAddr) -> Result<String, String> {
         Err(error) => Err(format!("{address}: {error}")),
     }
 }
+
+/// Returns whether an interface of this machine has the address.
+pub fn has_address(address: std::net::IpAddr) -> bool {
+    std::net::UdpSocket::bind((address, 0)).is_ok()
+}

@@ -8,5 +8,6 @@ pub mod os_image;
 pub mod probe_pod;
 pub mod processes;
 pub mod requests;
+mod scheduled_pod;
 pub mod supervisor_channel;
 pub mod surroundings;

@@ -23,6 +23,7 @@ use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, process, systemd};
 use crate::upgrade::probe_pod::ProbePod;
 use crate::upgrade::processes::list_release_processes;
+use crate::upgrade::scheduled_pod::ScheduledPod;
 use crate::upgrade::surroundings;
 
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,6 +38,7 @@ pub struct TrialObserver {
     /// None until the boot has configured the node.
     health: Option<HealthObserver>,
     pub probe_pod: Option<ProbePod>,
+    scheduled_pod: ScheduledPod,
     /// How many pods must still fit on the node for the probe pod to start.
     pub needed_room: usize,
     /// Whether a ready pod fails its check if it has just restarted again.
@@ -58,6 +60,7 @@ impl TrialObserver {
             this_node,
             health: None,
             probe_pod: None,
+            scheduled_pod: ScheduledPod::default(),
             needed_room: 2,
             distrusts_crashing_pods: false,
             has_admin_api_answered: false,
@@ -110,6 +113,10 @@ impl TrialObserver {
         results.extend(
             self.probe_pod.iter().flat_map(|pod| pod.run_checks(&self.root, pods, observer.expected().has_flannel)),
         );
+        if self.probe_pod.is_some() {
+            let result = self.scheduled_pod.run_check(observer.api(), &self.this_node.node.name);
+            results.extend(result.map(|result| HealthCheckResult::new(model::upgrade::scheduled_pod::CHECK, result)));
+        }
         results.extend(check_workloads(pods, self.distrusts_crashing_pods.then(clock::unix_seconds)));
         self.health = Some(observer);
         results

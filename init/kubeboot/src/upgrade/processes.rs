@@ -10,6 +10,7 @@ use model::upgrade::checks::ReleaseProcess;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::node::read_active_release;
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
 use crate::sys::wait::{self, TimeoutError};
@@ -17,8 +18,7 @@ use crate::sys::wait::{self, TimeoutError};
 pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
     let read_device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
     let list = |folder| files::list_directory(&root.path(folder)).unwrap_or_default().into_iter();
-    let [active, kubelet] =
-        [paths::RELEASE_MOUNT, paths::KUBELET_RELEASE_MOUNT].map(|link| read_device(&root.path(link)));
+    let release = read_active_release(root).ok();
     let mounts: Vec<_> =
         list(paths::MOUNTED_RELEASES).filter_map(|mount| Some((read_device(&mount.join("bin"))?, mount))).collect();
     let describe = |folder: PathBuf| {
@@ -31,7 +31,8 @@ pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
             "kubeboot" => format!("kubeboot-{}", arguments.next()?),
             name => name.to_owned(),
         };
-        let active = if matches!(program.as_str(), "kubelet" | "kube-proxy") { kubelet } else { active };
+        let active =
+            read_device(&root.path(release.as_ref().map_or(paths::RELEASE_MOUNT, |it| it.locate_program(&program))));
         Some(ReleaseProcess { pid, program, mount, is_from_active_release: Some(device) == active })
     };
     list("/proc").filter_map(describe).collect()

@@ -147,6 +147,8 @@ pub struct Rollback {
     state: SlotState,
     target: String,
     pub reboot: bool,
+    /// What the history says about etcd's snapshot, once one was tried.
+    snapshot: Option<String>,
 }
 
 impl Rollback {
@@ -165,26 +167,32 @@ impl Rollback {
         Some(Rollback {
             release: (slot, content.digest),
             state: content.state,
+            snapshot: None,
             target: if slot == Slot::Os { "the previous OS image".to_owned() } else { version.to_string() },
             reboot: slot == Slot::Os
                 || store.check_release(table, leaving).is_ok_and(|it| it.verified.manifest.needs_reboot),
         })
     }
 
+    /// Takes a control plane's snapshot, unless that has happened. One from after a drain would bring the cordon back.
+    pub fn take_snapshot(&mut self, root: &SystemRoot, this_node: &ThisNode) {
+        if this_node.is_control_plane() && self.state == SlotState::Committed && self.snapshot.is_none() {
+            self.snapshot = Some(match snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Upgrade) {
+                Ok(name) => format!("; etcd's snapshot is {name}"),
+                Err(error) => format!("; without a snapshot of etcd: {error}"),
+            });
+        }
+    }
+
     /// Leaving a committed release needs [`staging::lock_maintenance`]: a release that is being staged would take the
     /// slot that the rollback returns to.
-    pub fn request(&self, root: &SystemRoot, this_node: &ThisNode, by: &str) -> Result<(), HostError> {
+    pub fn request(mut self, root: &SystemRoot, this_node: &ThisNode, by: &str) -> Result<(), HostError> {
         let (event, verb) = match self.state {
             SlotState::Pending | SlotState::NextBoot => (SlotEvent::Cancel, "cancelled"),
             _ => (SlotEvent::RollBack, "rolled back"),
         };
-        let mut reason = format!("{verb} by {by} in favour of {}", self.target);
-        if this_node.is_control_plane() && self.state == SlotState::Committed {
-            reason += &match snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Upgrade) {
-                Ok(name) => format!("; etcd's snapshot is {name}"),
-                Err(error) => format!("; without a snapshot of etcd: {error}"),
-            };
-        }
+        self.take_snapshot(root, this_node);
+        let reason = format!("{verb} by {by} in favour of {}{}", self.target, self.snapshot.unwrap_or_default());
         let leave = |slots: &mut Slots| {
             slots.slots.entry(self.release.0).and_modify(|content| content.options.reboot = self.reboot);
             slots.apply_event(self.release, event, &reason, clock::unix_seconds())

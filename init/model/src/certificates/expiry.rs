@@ -34,6 +34,10 @@ pub enum ValidityState {
 /// UTC is up to 14 hours ahead.
 pub const BACKDATE: u64 = DAY;
 
+/// An authority is renewed this many seconds before its end. Kubeconfigs and programs may keep the old certificate
+/// that long.
+const AUTHORITY_RENEWAL_TIME: u64 = 3 * 365 * DAY;
+
 impl Validity {
     /// Returns the validity of a certificate that is issued at `now` for `lifetime` seconds.
     pub fn starting(now: UnixSeconds, lifetime: u64) -> Self {
@@ -46,6 +50,18 @@ impl Validity {
     pub fn of_authority(now: UnixSeconds, lifetime: u64, image_time: UnixSeconds) -> Self {
         let starting = Validity::starting(now, lifetime);
         Validity { not_before: starting.not_before.min(image_time), ..starting }
+    }
+
+    /// Returns the validity of an authority that is renewed at `now`. It keeps its beginning, so that all it has signed
+    /// stays valid, also if this clock turns out to be years ahead.
+    pub fn renewed_at(self, now: UnixSeconds, lifetime: u64) -> Self {
+        Validity { not_after: now.saturating_add(lifetime), ..self }
+    }
+
+    /// When an authority is due for renewal. `stagger` differs between control planes, whose etcd and API server then
+    /// restart. It moves the renewal earlier by up to 255 hours.
+    pub fn renew_authority_at(self, stagger: u8) -> UnixSeconds {
+        self.not_after.saturating_sub(AUTHORITY_RENEWAL_TIME + u64::from(stagger) * 3600)
     }
 
     /// Length of the validity in seconds.
@@ -86,7 +102,7 @@ pub struct CertificateStatus {
     pub validity: Option<Validity>,
     /// Whether it is valid or due. None if it can't be read.
     pub standing: Option<ValidityState>,
-    /// Whether it is an authority's certificate. Those are never renewed automatically.
+    /// Whether it is an authority's certificate. A control plane renews those with their own keys.
     pub authority: bool,
     /// When it is due for renewal. None for authorities and for certificates that can't be read.
     pub renew_at: Option<UnixSeconds>,

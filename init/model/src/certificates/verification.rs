@@ -220,7 +220,8 @@ pub fn is_valid_ed25519_signature(public_key: &[u8], message: &[u8], signature: 
 /// Verifies the certificate and key of an authority.
 ///
 /// # Errors
-/// What is wrong. It is never [`CertificateError::RenewalDue`], because kubeboot does not renew authorities by itself.
+/// What is wrong. It is never [`CertificateError::RenewalDue`] or [`CertificateError::Expired`]: who has the key can
+/// renew the authority at any time.
 pub fn verify_authority(
     authority: CertificateAuthority,
     certificate_pem: &[u8],
@@ -231,13 +232,14 @@ pub fn verify_authority(
     if derive_public_key(key_pem)? != certificate.public_key {
         return Err(CertificateError::WrongKey);
     }
-    verify_parsed_authority(authority, certificate, now)
+    let latest = certificate.validity.not_after;
+    verify_parsed_authority(authority, certificate, now.min(latest))
 }
 
 /// Verifies the certificate of an authority whose key is not on this machine.
 ///
 /// # Errors
-/// The same as for [`verify_authority`].
+/// As for [`verify_authority`], and [`CertificateError::Expired`].
 pub fn verify_authority_certificate(
     authority: CertificateAuthority,
     certificate_pem: &[u8],

@@ -11,6 +11,7 @@ use crate::cluster_upgrade::order::{NodeStanding, NodeStep};
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::cluster_upgrade::{MAX_EVENTS, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text};
 use crate::release::TargetVersion;
+use crate::release::signature::{KeyId, MAX_KEYS, PublicSigningKey};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -26,6 +27,8 @@ pub enum UpgradeCommand {
     },
     /// Sets keys of the configuration. An empty value removes its key.
     Configure(BTreeMap<String, String>),
+    /// Lets these keys sign releases and OS images too.
+    TrustKeys(Vec<PublicSigningKey>),
 }
 
 /// Why a command changes nothing.
@@ -47,6 +50,10 @@ pub enum CommandRefusal {
     UnknownNode(String),
     #[error("an override needs a reason")]
     NoReason,
+    #[error("the key {0} is revoked")]
+    RevokedKey(KeyId),
+    #[error("a cluster can have {MAX_KEYS} added keys")]
+    TooManyKeys,
 }
 
 impl CommandRefusal {
@@ -59,6 +66,8 @@ impl CommandRefusal {
             Self::Finished(_) => {
                 "upgrade to a repaired release, or see \"After the finish\" in docs/cluster-upgrade.md"
             }
+            Self::RevokedKey(_) => "leave that key out.",
+            Self::TooManyKeys => "revoke one first, by a release that is built with --revoke-key.",
             Self::NoReason => "give one with --reason.",
             _ => "see: kubeboot upgrade status",
         }
@@ -86,6 +95,7 @@ impl UpgradeObject {
     ) -> Result<(), CommandRefusal> {
         let text = match command {
             UpgradeCommand::Finish => return self.state.finish_rollout(nodes, Some(admin), now),
+            UpgradeCommand::TrustKeys(keys) => return self.state.add_keys(keys, nodes, admin, now),
             UpgradeCommand::RollBack => return self.state.roll_back(admin, now),
             UpgradeCommand::Override { node, reason } => {
                 return self.state.override_node(nodes, node, reason, admin, now);

@@ -13,6 +13,7 @@ pub mod commands;
 pub mod config;
 pub mod controller;
 pub mod holder;
+pub mod keys;
 pub mod object;
 pub mod order;
 pub mod plan;
@@ -21,7 +22,7 @@ pub mod report;
 mod tests;
 pub mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::order::NodeStep;
 use crate::release::manifest::Digest;
+use crate::release::signature::{KeyId, PublicSigningKey};
 use crate::release::{ReleaseManifest, ReleaseVersion, TargetVersion};
 use crate::slots::LaterFields;
 use crate::upgrade::UpgradeOptions;
@@ -55,6 +57,12 @@ pub struct UpgradeState {
     pub available: Vec<TargetVersion>,
     /// Why the channel can't be read, or why the configured release is not rolled out.
     pub channel_problem: Option<String>,
+    /// The signing keys that admins have added to those of the OS images.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub added_keys: BTreeSet<PublicSigningKey>,
+    /// The signing keys that any control plane knows as revoked.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoked_keys: BTreeSet<KeyId>,
     #[serde(flatten)]
     later_fields: LaterFields,
 }

@@ -114,7 +114,13 @@ impl Rollout {
             return NodeStanding::AwaitsFinish;
         }
         let misfit = self.manifest.os_image.as_ref().and_then(|image| check_os_image_fits(image, &report.os_image));
-        let obstacle = misfit.or_else(|| self.find_obstacle(report).filter(|_| is_worker)).filter(|_| installs);
+        // A machine that joins or returns after the file has expired must not stop later upgrades by its failure.
+        let expires = self.manifest.expires;
+        let is_late = (is_worker || self.idle_since.is_some()) && node.heartbeat.is_some_and(|now| now > expires);
+        let expiry =
+            is_late.then(|| refuse("expiry", format!("the file expired at {expires}. Fix: roll out a newer one")));
+        let obstacle =
+            misfit.or(expiry).or_else(|| self.find_obstacle(report).filter(|_| is_worker)).filter(|_| installs);
         match self.overridden.get(&node.name).cloned().or(obstacle.map(|refusal| refusal.to_string())) {
             Some(reason) => NodeStanding::PassedOver(reason),
             None if is_worker && !node.is_ready => NodeStanding::PassedOver("it is not Ready".to_owned()),

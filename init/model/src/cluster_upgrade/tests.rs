@@ -354,3 +354,16 @@ fn labels_name_the_holders_and_keep_those_of_others() {
     let expected = ["lease.kubeboot.local/306b6a7bc62143ed", "lease.kubeboot.local/last-event", "team"];
     assert_eq!(labels, expected.map(str::to_owned).into());
 }
+
+#[test]
+fn node_that_joins_after_the_expiry_is_passed_over() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.start(false);
+    cluster.run(9);
+    for index in [2, 6] {
+        *cluster.report(index) = build_report(index < 3, cluster.old);
+        cluster.nodes[index].heartbeat = Some(cluster.release.manifest.expires.plus_days(1));
+    }
+    assert_eq!(cluster.run(2), "");
+    assert!(cluster.show().contains("expiry: the file expired"), "{}", cluster.show());
+}

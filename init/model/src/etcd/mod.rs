@@ -5,6 +5,7 @@
 //! (`--max-learners`), and a member gets a new id at each attempt. So the learner's place is the lease, and the
 //! id is its fencing token: a learner that was removed can't be promoted any more, whatever it believes.
 
+pub mod backup_schedule;
 mod membership;
 pub mod peers;
 pub mod snapshots;
@@ -104,6 +105,12 @@ pub fn promote_member(id: u64) -> EtcdRequest {
 /// The request that removes a member.
 pub fn remove_member(id: u64) -> EtcdRequest {
     ("/v3/cluster/member/remove", json!({"ID": id.to_string()}))
+}
+
+/// Returns the request that tells etcd a member's new address, or none if `members` have it already.
+pub fn plan_address_change(members: &[Member], id: u64, peer_url: &str) -> Option<EtcdRequest> {
+    members.iter().find(|member| member.id == id && member.peer_urls != [peer_url])?;
+    Some(("/v3/cluster/member/update", json!({"ID": id.to_string(), "peerURLs": [peer_url]})))
 }
 
 /// The request for a member's status, which names the leader.

@@ -94,7 +94,7 @@ pub struct Facts {
     pub release_mount: Fact<ReleaseMount>,
 }
 
-/// Name and address of a node that has been set up. Neither may change, or etcd and the certificates break.
+/// Name and address of a node that has been set up. The name never changes, and the address only if it is gone.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize)]
 pub struct PinnedIdentity {
     /// The node's name.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::facts::{Fact, Facts, network_config};
-use crate::settings::{Cidr, NetworkdFile, Role, Settings};
+use crate::settings::{Cidr, NetworkdFile, Settings};
 
 /// The machine's own network, without what the node's pods add to it at run time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -93,8 +93,6 @@ pub enum NodeAddressError {
     NotAssigned(IpAddr),
     /// No interface has an address in the subnet that `node.ip` names.
     NoAddressInSubnet(Cidr),
-    /// No interface has the pinned address any more, which the node has had since it was set up.
-    PinnedAddressMissing(IpAddr),
     /// `node.ip` is not in the address family of `cluster.pod-cidr`, or other machines can't reach it.
     Unusable(IpAddr),
 }
@@ -111,9 +109,6 @@ impl fmt::Display for NodeAddressError {
             NodeAddressError::NoAddressInSubnet(subnet) => {
                 write!(f, "node.ip is {subnet}, in which no interface has an address")
             }
-            NodeAddressError::PinnedAddressMissing(ip) => {
-                write!(f, "this node's address is {ip}, which no interface has any more")
-            }
             NodeAddressError::Unusable(ip) => write!(f, "node.ip is {ip}, which other nodes can't use"),
         }
     }
@@ -121,8 +116,8 @@ impl fmt::Display for NodeAddressError {
 
 impl Facts {
     /// Chooses the node's address: the pinned one, else `node.ip`, else the first address of the default route's
-    /// interface, in the family of `cluster.pod-cidr`. A worker whose pinned address is gone gets another one, with
-    /// new certificates. A control plane does not, because its address is in etcd.
+    /// interface, in the family of `cluster.pod-cidr`. A node whose pinned address is gone gets another one, with
+    /// new certificates.
     ///
     /// # Errors
     /// Why no address can be chosen.
@@ -132,12 +127,8 @@ impl Facts {
             Fact::Unknown(reason) => return Err(NodeAddressError::NetworkUnknown(reason.clone())),
         };
         let ipv4 = settings.cluster.pod_cidr.address.is_ipv4();
-        if let Some(pinned) = &self.pinned {
-            match network.find_address(pinned.address) {
-                Some(address) => return Ok(address),
-                None if settings.role == Some(Role::Worker) => {}
-                None => return Err(NodeAddressError::PinnedAddressMissing(pinned.address)),
-            }
+        if let Some(address) = self.pinned.as_ref().and_then(|pinned| network.find_address(pinned.address)) {
+            return Ok(address);
         }
         if let Some(subnet) = settings.node.ip_subnet {
             return network.choose_address_in(subnet, settings).ok_or(NodeAddressError::NoAddressInSubnet(subnet));
@@ -241,6 +232,7 @@ fn is_local_only(ip: IpAddr) -> bool {
 mod tests {
     use crate::facts::network::*;
     use crate::facts::{PinnedIdentity, sample};
+    use crate::settings::Role;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().expect("an address")
@@ -331,9 +323,6 @@ mod tests {
         assert_eq!(facts.node_address(&settings), Err(NodeAddressError::Unusable(ip("127.0.0.1"))));
         settings.node.ip = Some(ip("fec0::5"));
         assert_eq!(facts.node_address(&settings), Err(NodeAddressError::Unusable(ip("fec0::5"))));
-        let pinned = PinnedIdentity { name: "node-a".into(), address: ip("10.9.9.9") };
-        facts.pinned = Some(pinned);
-        assert_eq!(facts.node_address(&settings), Err(NodeAddressError::PinnedAddressMissing(ip("10.9.9.9"))));
         (facts.pinned, settings.node.ip) = (None, None);
         let mut network = sample::network();
         network.interfaces[1].addresses[0] = InterfaceAddress { ip: ip("169.254.3.4"), prefix: 16 };
@@ -347,18 +336,14 @@ mod tests {
     }
 
     #[test]
-    fn worker_replaces_a_lost_address_control_plane_does_not() {
+    fn node_replaces_a_lost_address() {
         let (mut facts, mut settings) = (sample::facts(), sample::settings());
         let pin = |address| Some(PinnedIdentity { name: "node-a".into(), address });
         let current = facts.node_address(&settings).unwrap();
         facts.pinned = pin(ip("10.9.9.9"));
-        for (role, expected) in [
-            (Role::Init, Err(NodeAddressError::PinnedAddressMissing(ip("10.9.9.9")))),
-            (Role::ControlPlane, Err(NodeAddressError::PinnedAddressMissing(ip("10.9.9.9")))),
-            (Role::Worker, Ok(current.clone())),
-        ] {
+        for role in [Role::Init, Role::ControlPlane, Role::Worker] {
             settings.role = Some(role);
-            assert_eq!(facts.node_address(&settings), expected, "{role:?}");
+            assert_eq!(facts.node_address(&settings), Ok(current.clone()), "{role:?}");
         }
         settings.node.ip = Some(ip("10.9.9.9"));
         assert_eq!(

@@ -82,6 +82,7 @@ pub fn active_release() -> ActiveRelease {
         boot_count: 1,
         emulated_version: None,
         kubelet_version: None,
+        keeps_previous_etcd: false,
         skipped: vec![],
     }
 }

@@ -127,6 +127,7 @@ fn check_static_pods(expected: &ExpectedState, state: &ObservedState) -> Result<
     for name in &expected.static_pods {
         let mirror_pod = format!("{name}-{}", expected.node_name);
         match pods.iter().find(|pod| pod.name == mirror_pod && pod.is_mirror) {
+            None if state.hidden_static_pods.contains(name) => {}
             None => problems.push(format!("{name} is not reported")),
             Some(pod) if !pod.is_running() => problems.push(format!("{name} is {}", pod.describe_state())),
             Some(_) => {}

@@ -18,6 +18,8 @@ pub struct ObservedState {
     pub node: Option<Result<ObservedNode, String>>,
     /// The pods of kube-system on this node.
     pub pods: Option<Result<Vec<ObservedPod>, String>>,
+    /// The static pods that run although admission keeps their mirror pods out of the API.
+    pub hidden_static_pods: Vec<String>,
     /// flannel's lease for this node.
     pub flannel: Option<Result<String, String>>,
     /// kube-proxy's own health.

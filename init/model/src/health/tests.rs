@@ -55,6 +55,7 @@ fn healthy_state() -> ObservedState {
     ]});
     let good = |text: &str| Some(Ok(text.to_owned()));
     ObservedState {
+        hidden_static_pods: Vec::new(),
         api: good("ready"),
         etcd: good("healthy"),
         node: Some(Ok(parse_node(&node("True", "v1.37.2")))),
@@ -91,6 +92,7 @@ fn failed_checks_say_what_was_observed() {
     node["spec"]["podCIDRs"] = json!([]);
     let bad = |text: &str| Some(Err(text.to_owned()));
     let state = ObservedState {
+        hidden_static_pods: Vec::new(),
         api: bad("connection refused"),
         etcd: bad("503: no leader"),
         node: Some(Ok(parse_node(&node))),

@@ -1,6 +1,8 @@
 //! Checks of what runs out or drifts in a node's later life. They make `kubeboot status` fail and name the fix, but no
 //! boot and no trial waits for them: the node still works, and no release is the cause.
 
+use std::net::IpAddr;
+
 use crate::certificates::expiry::CertificateStatus;
 use crate::certificates::{DAY, UnixSeconds};
 use crate::health::ObservedNode;
@@ -30,15 +32,27 @@ pub fn check_authorities(certificates: &[CertificateStatus], now: UnixSeconds) -
     let (end, name) = authorities.filter_map(|it| Some((it.validity?.not_after, &it.name))).min()?;
     let left = end.saturating_sub(now);
     let state = format!("the first authority, {name}, ends in {} days", left / DAY);
-    let fix = "correct the clock if it is wrong. Otherwise move the workloads to a new cluster before then";
+    let fix = "correct the clock if it is wrong. Otherwise see on a control plane why it was not renewed, or upgrade \
+        that one: kubeboot logs kubeboot-agent";
     Some(if left >= AUTHORITY_WARNING_TIME { Ok(state) } else { Err(format!("{state}. Fix: {fix}")) })
+}
+
+/// Checks that the machine still has the address that the node's programs use.
+pub fn check_address(name: &str, address: IpAddr, is_assigned: bool) -> Result<String, String> {
+    match is_assigned {
+        true => Ok(format!("the machine has {address}")),
+        false => Err(format!(
+            "the machine no longer has {address}. Fix: give it that address again, or let the node take the new one: \
+             kubeboot --node NEW-ADDRESS node reboot {name} --without-drain --force"
+        )),
+    }
 }
 
 /// Checks that new pods get addresses which the cluster routes to this node. `cni_config` is what containerd made of
 /// its template, which it does once at each boot. `node` is none if the API has no Node of this name.
 pub fn check_registration(name: &str, node: Option<&ObservedNode>, cni_config: &str) -> Result<String, String> {
     let fix = format!("Fix: kubeboot node reboot {name} --without-drain");
-    let Some(node) = node else { return Err(format!("the Node {name} was deleted while its machine ran. {fix}")) };
+    let Some(node) = node else { return Err(format!("the Node {name} was deleted, or lost in a restore. {fix}")) };
     match node.pod_cidrs.iter().find(|block| !cni_config.contains(&format!("\"{block}\""))) {
         Some(block) => Err(format!("{name} was registered again with {block}, but its pods use the old block. {fix}")),
         None => Ok(format!("the pods of {name} use the block of its Node")),

@@ -5,10 +5,19 @@ use serde_json::{Value, json};
 use crate::certificates::profile::KUBELET_SERVING_FILES;
 use crate::kubernetes::static_pods::CIPHER_SUITES;
 use crate::kubernetes::{RenderContext, RenderedFile, select_dns_address, yaml};
+use crate::node_removal::SHUTDOWN_GRACE_SECONDS;
 use crate::paths;
 
 /// Directory for FlexVolume plugins. The default directory is on the read-only root file system.
 pub const VOLUME_PLUGIN_DIR: &str = "/var/lib/kubelet/volume-plugins";
+
+/// With the threshold of evictions, this is what preflight demands of a worker.
+const RESERVED_MEMORY: &str = "300Mi";
+
+/// Returns whether a rendered configuration has [`RenderContext::reserves_memory`].
+pub fn reserves_memory(config: &str) -> bool {
+    serde_saphyr::from_str::<Value>(config).is_ok_and(|config| config["systemReserved"]["memory"] == RESERVED_MEMORY)
+}
 
 /// Renders the configuration file and the flags.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
@@ -123,9 +132,9 @@ fn build_config(context: &RenderContext<'_>) -> Value {
         // An API server exits after 20 s without etcd. After a power failure of all control planes etcd is down for
         // longer, and the kubelet's default back-off would grow to five minutes.
         "crashLoopBackOff": {"maxContainerRestartPeriod": if context.is_control_plane() { "20s" } else { "5m0s" }},
-        "shutdownGracePeriod": "30s",
+        "shutdownGracePeriod": format!("{}s", SHUTDOWN_GRACE_SECONDS + 10),
         "shutdownGracePeriodCriticalPods": "10s",
-        "systemReserved": {"cpu": "50m", "memory": "128Mi"},
+        "systemReserved": {"cpu": "50m", "memory": if context.reserves_memory { RESERVED_MEMORY } else { "128Mi" }},
         "evictionHard": {
             "imagefs.available": "10%",
             "memory.available": "100Mi",

@@ -46,6 +46,11 @@ pub struct RenderContext<'a> {
     pub mtu: u32,
     /// Size of `/var` in bytes. It changes only at a boot.
     pub var_bytes: u64,
+    /// Whether the memory that preflight demands is kept from users' pods. It changes only at a boot, because running
+    /// pods might no longer fit. A machine that has less keeps only a little.
+    pub reserves_memory: bool,
+    /// Whether etcd runs from the previous release, as the kubelet does until a minor upgrade is finished.
+    pub keeps_previous_etcd: bool,
     /// Whether the machine has the directory of CA certificates `/etc/ssl/certs`.
     pub has_host_ca_certs: bool,
     /// During a minor upgrade: the release whose minor version the control plane behaves as.
@@ -196,6 +201,8 @@ pub mod sample {
             membership: None,
             mtu: 1500,
             var_bytes: 20 << 30,
+            reserves_memory: true,
+            keeps_previous_etcd: false,
             has_host_ca_certs: true,
             emulated_version: None,
             startup_file_digests: static_pods::POD_NAMES

@@ -87,7 +87,18 @@ pub fn compute_tunnel_overhead(backend: NetworkBackend, ipv4: bool) -> u32 {
 /// Returns the pod CIDR that the controller-manager gives to the first node of a cluster. The prefix lengths are
 /// its defaults for `--node-cidr-mask-size-ipv4` and `-ipv6`.
 fn compute_first_node_cidr(pods: Cidr) -> Cidr {
-    pods.first_subnet(if pods.address.is_ipv4() { 24 } else { 64 })
+    pods.first_subnet(choose_block_prefix(pods))
+}
+
+fn choose_block_prefix(pods: Cidr) -> u8 {
+    if pods.address.is_ipv4() { 24 } else { 64 }
+}
+
+/// Returns how many nodes get a block of the pod CIDR. None if the user's own network plugin may not need any.
+pub fn count_node_blocks(settings: &crate::settings::Settings) -> Option<u64> {
+    let pods = settings.cluster.pod_cidr;
+    let bits = choose_block_prefix(pods).saturating_sub(pods.prefix);
+    1u64.checked_shl(bits.into()).filter(|_| settings.network.backend != NetworkBackend::None)
 }
 
 /// Returns the patch that sets the pod CIDR of a cluster's first node. Returns none if the node has one already,

@@ -57,3 +57,65 @@ pub fn build_eviction(pod: &Pod) -> Value {
         "deleteOptions": {"preconditions": {"uid": pod.uid}},
     })
 }
+
+/// The seconds that the kubelet gives ordinary pods when the machine stops.
+pub const SHUTDOWN_GRACE_SECONDS: u64 = 20;
+/// Each warning names at most this many pods.
+const MAX_NAMED_PODS: usize = 20;
+
+/// Warns of what `kubectl drain` would refuse or wait for. `drain_timeout` is none if the machine stops with its pods.
+pub fn list_drain_warnings(pods: &Value, drain_timeout: Option<u64>) -> Vec<String> {
+    let pods: Vec<_> = pods["items"].as_array().into_iter().flatten().filter(|pod| needs_eviction(pod)).collect();
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let limit = drain_timeout.unwrap_or(SHUTDOWN_GRACE_SECONDS);
+    let is_bare = |pod: &Value| !list(&pod["metadata"]["ownerReferences"]).iter().any(|it| it["controller"] == true);
+    let has_data = |pod: &Value| {
+        drain_timeout.is_some() && list(&pod["spec"]["volumes"]).iter().any(|it| it["emptyDir"].is_object())
+    };
+    // Nearly every pod has Kubernetes' default of 30 s without needing it.
+    let is_slow = |pod: &Value| pod["spec"]["terminationGracePeriodSeconds"].as_u64() > Some(limit.max(30));
+    let slow = match drain_timeout {
+        Some(_) => format!("may take longer to end than the drain's {limit} s"),
+        None => format!("get only {limit} s to end"),
+    };
+    let describe = |what: &str, applies: &dyn Fn(&Value) -> bool| {
+        let pods: Vec<_> = pods.iter().filter(|pod| applies(pod)).filter_map(|pod| Pod::from_json(pod)).collect();
+        let names: Vec<_> =
+            pods.iter().take(MAX_NAMED_PODS).map(|it| format!("{}/{}", it.namespace, it.name)).collect();
+        let more = if pods.len() > names.len() { ", and more" } else { "" };
+        (!pods.is_empty()).then(|| format!("these pods {what}: {}{more}", names.join(", ")))
+    };
+    let warnings = [
+        describe("have no controller, and will not run again", &is_bare),
+        describe("lose their emptyDir volumes", &has_data),
+        describe(&slow, &is_slow),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_name_what_kubectl_would_refuse() {
+        let build = |name: &str, owner: Option<&str>, spec: Value| {
+            let owners = Vec::from_iter(owner.map(|kind| json!({"kind": kind, "controller": true})));
+            json!({"metadata": {"namespace": "a", "name": name, "uid": name, "ownerReferences": owners}, "spec": spec})
+        };
+        let slow = json!({"terminationGracePeriodSeconds": 120, "volumes": [{"emptyDir": {}}]});
+        let pods = json!({"items": [
+            build("bare", None, json!({})),
+            build("web", Some("ReplicaSet"), json!({"terminationGracePeriodSeconds": 30})),
+            build("db", Some("StatefulSet"), slow.clone()),
+            build("agent", Some("DaemonSet"), slow),
+        ]});
+        let bare = "these pods have no controller, and will not run again: a/bare";
+        assert_eq!(list_drain_warnings(&pods, Some(300)), [bare, "these pods lose their emptyDir volumes: a/db"]);
+        assert_eq!(
+            list_drain_warnings(&pods, Some(60))[2],
+            "these pods may take longer to end than the drain's 60 s: a/db"
+        );
+        assert_eq!(list_drain_warnings(&pods, None), [bare, "these pods get only 20 s to end: a/db"]);
+    }
+}

@@ -1,6 +1,6 @@
 //! Lists a node's certificates for `kubeboot status` and for the agent's renewal timer.
 
-use crate::certificates::expiry::CertificateStatus;
+use crate::certificates::expiry::{CertificateStatus, ValidityState};
 use crate::certificates::{
     CertificateAuthority, CertificateError, CertificateFiles, LeafCertificate, ParsedCertificate, UnixSeconds,
     verification,
@@ -85,7 +85,10 @@ fn describe_certificate(
         name: name.to_owned(),
         path: path.to_owned(),
         validity,
-        standing: validity.map(|validity| validity.state_at(now, stagger)),
+        standing: validity.map(|validity| match validity.state_at(now, stagger) {
+            ValidityState::Due if is_authority && now < validity.renew_authority_at(0) => ValidityState::Good,
+            state => state,
+        }),
         authority: is_authority,
         renew_at: validity.filter(|_| !is_authority).map(|validity| validity.renew_at(stagger)),
     }

@@ -71,10 +71,20 @@ pub fn plan_directories(observed: &ObservedFiles, role_directories: &[DirectoryS
 pub fn find_node_identity_problem(observed: &ObservedFiles, wanted: &NodeIdentity) -> Option<String> {
     match file_checks::read_contents(observed, paths::NODE_IDENTITY).map(NodeIdentity::parse) {
         Ok(Ok(node)) if node == *wanted => None,
+        Ok(Ok(node)) if has_new_address(observed, wanted) => {
+            Some(format!("the node's address changes from {} to {}", node.address, wanted.address))
+        }
         Ok(Ok(_)) => Some("it differs from what it should be".to_owned()),
         Ok(Err(reason)) => Some(format!("unreadable: {reason}")),
         Err(error) => Some(error.to_string()),
     }
+}
+
+/// Returns whether the machine has another address than before and is otherwise the same. Its certificates then differ
+/// from what they should say, and are issued again.
+pub fn has_new_address(observed: &ObservedFiles, wanted: &NodeIdentity) -> bool {
+    let stored = observed.contents(paths::NODE_IDENTITY).and_then(|bytes| NodeIdentity::parse(bytes).ok());
+    stored.is_some_and(|stored| NodeIdentity { address: wanted.address, ..stored } == *wanted)
 }
 
 /// Corrects the mode of a file that has another one.

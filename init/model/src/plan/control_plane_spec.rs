@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use sha2::{Digest as _, Sha256};
+
 use crate::certificates::{
-    AdminKey, CertificateAuthority, CertificateError, CertificateSubject, LeafCertificate, ParsedCertificate,
-    UnixSeconds, admin, verification,
+    AdminKey, CertificateAuthority, CertificateError, CertificateFiles, CertificateSubject, LeafCertificate,
+    ParsedCertificate, UnixSeconds, admin, verification,
 };
 use crate::etcd::Membership;
 use crate::kubernetes::{self, encryption, kubeconfig};
@@ -230,7 +232,7 @@ impl ControlPlanePlanner<'_> {
         let Some(reason) = common_steps::find_node_identity_problem(self.observed, &self.spec.node) else {
             return Ok(None);
         };
-        if self.is_bootstrapped {
+        if self.is_bootstrapped && !common_steps::has_new_address(self.observed, &self.spec.node) {
             return Err(StateError::irreplaceable(paths::NODE_IDENTITY, description, reason));
         }
         Ok(Some(make_write_step(paths::NODE_IDENTITY, 0o644, self.spec.node.to_json(), reason)))
@@ -301,6 +303,10 @@ impl ControlPlanePlanner<'_> {
         for authority in CertificateAuthority::ALL {
             match file_checks::check_authority(self.observed, authority, self.now) {
                 Ok(certificate) => {
+                    if self.is_authority_due(&certificate) {
+                        let reason = CertificateError::RenewalDue.to_string();
+                        steps.push(PlanStep::RenewAuthority { authority, reason });
+                    }
                     valid.insert(authority, certificate);
                     steps.extend(common_steps::plan_mode(self.observed, authority.key_path(), 0o600));
                 }
@@ -315,6 +321,10 @@ impl ControlPlanePlanner<'_> {
             }
         }
         Ok(steps)
+    }
+
+    fn is_authority_due(&self, certificate: &ParsedCertificate) -> bool {
+        self.now >= certificate.validity.renew_authority_at(Sha256::digest(&self.spec.node.name)[0])
     }
 
     fn plan_service_account_keys(&self) -> Result<Vec<PlanStep>, StateError> {
@@ -354,6 +364,13 @@ impl ControlPlanePlanner<'_> {
         for leaf in self.spec.leaves() {
             let spec = leaf.spec(&subject);
             let verdict = match authorities.get(&spec.authority) {
+                // A kubeconfig contains its authority's certificate.
+                Some(authority)
+                    if matches!(leaf.files(), CertificateFiles::Kubeconfig { .. })
+                        && self.is_authority_due(authority) =>
+                {
+                    Err(CertificateError::RenewalDue)
+                }
                 Some(authority) => file_checks::check_leaf(self.observed, leaf, &spec, authority, &server, self.now),
                 None => Err(CertificateError::Missing),
             };

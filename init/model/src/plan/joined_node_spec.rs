@@ -174,19 +174,10 @@ impl JoinedNodePlanner<'_> {
         let Some(reason) = common_steps::find_node_identity_problem(self.observed, &self.spec.node) else {
             return Ok(None);
         };
-        if self.has_joined && !self.has_new_address() {
+        if self.has_joined && !common_steps::has_new_address(self.observed, &self.spec.node) {
             return Err(StateError::lost_node_identity(paths::NODE_IDENTITY, "the node's name and address", reason));
         }
         Ok(Some(make_write_step(paths::NODE_IDENTITY, 0o644, self.spec.node.to_json(), reason)))
-    }
-
-    /// Returns whether the machine has another address than before and is otherwise the same. Its certificate then
-    /// differs from what it should say, and the node requests a new one.
-    fn has_new_address(&self) -> bool {
-        let stored = file_checks::read_contents(self.observed, paths::NODE_IDENTITY)
-            .ok()
-            .and_then(|bytes| NodeIdentity::parse(bytes).ok());
-        stored.is_some_and(|stored| NodeIdentity { address: self.spec.node.address, ..stored } == self.spec.node)
     }
 
     fn plan_node_key(&self) -> Result<Option<PlanStep>, StateError> {

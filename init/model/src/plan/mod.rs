@@ -75,6 +75,13 @@ pub enum PlanStep {
         /// Why the step is needed.
         reason: String,
     },
+    /// Sign an authority's certificate again with its own key, for another lifetime.
+    RenewAuthority {
+        /// The authority.
+        authority: CertificateAuthority,
+        /// Why the step is needed.
+        reason: String,
+    },
     /// Generate the key that signs ServiceAccount tokens.
     ServiceAccountKey {
         /// Why the step is needed.
@@ -144,6 +151,7 @@ impl PlanStep {
             PlanStep::Remove { reason, .. }
             | PlanStep::Write { reason, .. }
             | PlanStep::Authority { reason, .. }
+            | PlanStep::RenewAuthority { reason, .. }
             | PlanStep::ServiceAccountKey { reason }
             | PlanStep::ServiceAccountPublicKey { reason }
             | PlanStep::EncryptionKey { reason }
@@ -174,6 +182,7 @@ impl fmt::Display for PlanStep {
             PlanStep::Identity => f.write_str("generate the cluster's identity key"),
             PlanStep::Cluster => f.write_str("create the cluster's record: its id and signed identity key"),
             PlanStep::Authority { authority, .. } => write!(f, "create certificate authority {authority}"),
+            PlanStep::RenewAuthority { authority, .. } => write!(f, "renew certificate authority {authority}"),
             PlanStep::ServiceAccountKey { .. } => f.write_str("generate the ServiceAccount signing key"),
             PlanStep::ServiceAccountPublicKey { .. } => f.write_str("write the ServiceAccount public key"),
             PlanStep::EncryptionKey { .. } => f.write_str("generate the key that encrypts Secrets at rest"),

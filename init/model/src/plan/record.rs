@@ -117,8 +117,8 @@ fn decode_key(base64: &str) -> [u8; 32] {
     STANDARD.decode(base64).ok().and_then(|key| key.try_into().ok()).unwrap_or_default()
 }
 
-/// The identity of the node: `/var/lib/kubeboot/node.json`. It is pinned at the first boot, because another name or
-/// address breaks etcd and the certificates. If a worker gets another address, kubeboot updates it here.
+/// The identity of the node: `/var/lib/kubeboot/node.json`. It is pinned at the first boot. If the machine
+/// later boots without that address, kubeboot updates it here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct NodeIdentity {

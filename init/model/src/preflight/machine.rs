@@ -125,13 +125,17 @@ pub(super) fn check_cgroup_controllers(context: &CheckContext) -> CheckOutcome {
 
 const MIB: u64 = 1 << 20;
 
-pub(super) fn check_memory(context: &CheckContext) -> CheckOutcome {
-    // With less than is required, the node's own services don't fit. With less than is recommended, nothing else
-    // does.
-    let (required, recommended) = match context.role {
+/// Returns the bytes of memory that a role requires, and those that are recommended. With less than is required, the
+/// node's own services don't fit. With less than is recommended, nothing else does.
+pub fn find_memory_needs(role: Role) -> (u64, u64) {
+    match role {
         Role::Init | Role::ControlPlane => (1024 * MIB, 1536 * MIB),
         Role::Worker => (400 * MIB, 700 * MIB),
-    };
+    }
+}
+
+pub(super) fn check_memory(context: &CheckContext) -> CheckOutcome {
+    let (required, recommended) = find_memory_needs(context.role);
     check_if_known(&context.facts.memory, |bytes| {
         let role = if context.role == Role::Worker { "a worker" } else { "a control plane" };
         let finding =

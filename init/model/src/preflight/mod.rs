@@ -17,6 +17,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
+pub use machine::find_memory_needs;
 pub use machine::is_clock_doubtful;
 pub use report::PreflightReport;
 

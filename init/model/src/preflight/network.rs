@@ -140,9 +140,6 @@ fn suggest_address_fix(problem: &NodeAddressError, family: &str) -> String {
         NodeAddressError::Unusable(_) => {
             format!("set node.ip to an {family} address of this machine that other machines reach")
         }
-        NodeAddressError::PinnedAddressMissing(ip) => {
-            format!("give the machine {ip} again (a DHCP reservation, or ip=): it is in etcd and in the certificates")
-        }
     }
 }
 

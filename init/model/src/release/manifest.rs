@@ -67,6 +67,9 @@ pub struct ReleaseManifest {
 pub struct OsImageInfo {
     /// The interface level, see [`OsLevelRange`].
     pub level: u32,
+    /// Rises when the supervisor learns something that releases can do without. Images of 0dd3f56 have 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub revision: u32,
     /// Rises with each image. The boot loader starts the highest one.
     #[serde(default)]
     pub version: u32,
@@ -84,7 +87,24 @@ pub struct OsImageInfo {
     pub root_hash: Option<String>,
 }
 
+fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
 impl OsImageInfo {
+    /// The revision of this source tree's images.
+    pub const REVISION: u32 = 1;
+
+    /// Whether the image trusts the signing keys that an admin has added to the cluster.
+    pub fn trusts_added_keys(&self) -> bool {
+        self.revision >= 1
+    }
+
+    /// Whether the image holds etcd's next minor version back until the finish of a minor upgrade.
+    pub fn holds_etcd_back(&self) -> bool {
+        self.revision >= 1
+    }
+
     /// Finds the root hash on an image's kernel command line.
     pub fn parse_root_hash(command_line: &str) -> Option<String> {
         command_line.split_whitespace().find_map(|word| word.strip_prefix("roothash=")).map(str::to_owned)
@@ -160,6 +180,12 @@ pub enum ManifestError {
 }
 
 impl ReleaseManifest {
+    /// Returns the major and the minor version of the release's etcd.
+    pub fn etcd_minor(&self) -> Option<(u32, u32)> {
+        let mut numbers = self.components.get("etcd")?.trim_start_matches('v').split('.').map(str::parse);
+        numbers.next()?.ok().zip(numbers.next()?.ok())
+    }
+
     pub fn target_version(&self) -> TargetVersion {
         self.os_image
             .as_ref()

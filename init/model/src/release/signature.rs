@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use minisign_verify::{Error, PublicKey, Signature};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of keys in a key file.
-const MAX_KEYS: usize = 16;
+/// Maximum number of keys in a key file, and of those that admins add to a cluster.
+pub const MAX_KEYS: usize = 16;
 
 /// The id of a key, as minisign prints it: 16 upper-case hexadecimal digits. It identifies a key, but proves
 /// nothing.
@@ -37,9 +37,35 @@ impl fmt::Display for KeyId {
     }
 }
 
+/// A minisign public key, with its line of base64.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct PublicSigningKey(KeyId, String);
+
+impl PublicSigningKey {
+    pub fn id(&self) -> KeyId {
+        self.0
+    }
+}
+
+impl TryFrom<String> for PublicSigningKey {
+    type Error = &'static str;
+
+    fn try_from(line: String) -> Result<Self, Self::Error> {
+        let id = PublicKey::from_base64(&line).ok().and_then(|_| parse_key_id(&line));
+        id.map(|id| PublicSigningKey(id, line)).ok_or("expected a minisign public key")
+    }
+}
+
+impl From<PublicSigningKey> for String {
+    fn from(key: PublicSigningKey) -> Self {
+        key.1
+    }
+}
+
 /// The public keys that may sign releases. At least two are shipped, so that one can be rotated out.
 #[derive(Debug, Clone)]
-pub struct ReleaseKeys(Vec<(KeyId, PublicKey)>);
+pub struct ReleaseKeys(Vec<PublicSigningKey>);
 
 /// Why a key file or a signature is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,8 +114,7 @@ impl ReleaseKeys {
             if line.is_empty() || line.starts_with('#') || line.starts_with("untrusted comment:") {
                 continue;
             }
-            let key = PublicKey::from_base64(line).ok().and_then(|key| Some((parse_key_id(line)?, key)));
-            keys.push(key.ok_or(SignatureError::BadKey { line: index + 1 })?);
+            keys.push(line.to_owned().try_into().map_err(|_| SignatureError::BadKey { line: index + 1 })?);
         }
         if keys.is_empty() || keys.len() > MAX_KEYS {
             return Err(SignatureError::KeyCount { count: keys.len() });
@@ -100,7 +125,17 @@ impl ReleaseKeys {
     /// Returns the ids of the keys.
     #[must_use]
     pub fn ids(&self) -> Vec<KeyId> {
-        self.0.iter().map(|(id, _)| *id).collect()
+        self.0.iter().map(PublicSigningKey::id).collect()
+    }
+
+    #[must_use]
+    pub fn into_keys(self) -> Vec<PublicSigningKey> {
+        self.0
+    }
+
+    /// Trusts these keys too.
+    pub fn extend(&mut self, keys: impl IntoIterator<Item = PublicSigningKey>) {
+        self.0.extend(keys);
     }
 
     /// Checks that one of the keys signed exactly `message`, and returns its id.
@@ -109,8 +144,8 @@ impl ReleaseKeys {
     /// The signature is malformed, by another key, or over another message.
     pub fn verify(&self, message: &[u8], signature: &str) -> Result<KeyId, SignatureError> {
         let signature = Signature::decode(signature).map_err(|_| SignatureError::Malformed)?;
-        for (id, key) in &self.0 {
-            match key.verify(message, &signature, false) {
+        for PublicSigningKey(id, line) in &self.0 {
+            match PublicKey::from_base64(line).and_then(|key| key.verify(message, &signature, false)) {
                 Ok(()) => return Ok(*id),
                 Err(Error::UnexpectedKeyId) => {}
                 Err(_) => return Err(SignatureError::Mismatch),

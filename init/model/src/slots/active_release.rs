@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::paths;
 use crate::release::manifest::Digest;
 use crate::release::{ReleaseVersion, ReleaseVersionError};
 use crate::slots::{ReleaseLocation, Slot};
@@ -37,12 +38,25 @@ pub struct ActiveRelease {
     /// During a minor upgrade: the earlier release from which the kubelet and kube-proxy run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubelet_version: Option<ReleaseVersion>,
+    /// Whether etcd runs from that release too. Its next minor version changes the data for good, so it waits for the
+    /// finish.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_previous_etcd: bool,
 }
 
 impl ActiveRelease {
     /// Whether this is a later OS image's factory release, which runs only because the machine's own is damaged.
     pub fn is_last_resort(&self) -> bool {
         self.location == ReleaseLocation::Factory && self.emulated_version.is_some()
+    }
+
+    /// Returns where the release is mounted that has this program.
+    pub fn locate_program(&self, program: &str) -> &'static str {
+        match program {
+            "kubelet" | "kube-proxy" => paths::KUBELET_RELEASE_MOUNT,
+            "etcd" | "etcdutl" if self.keeps_previous_etcd => paths::KUBELET_RELEASE_MOUNT,
+            _ => paths::RELEASE_MOUNT,
+        }
     }
 
     /// Returns the version to which Kubernetes' version skew policy applies.

@@ -22,6 +22,7 @@ pub use unusable::{StagedFileState, UnusableReleaseError};
 use crate::certificates::UnixSeconds;
 use crate::release::manifest::Digest;
 use crate::release::signature::KeyId;
+use crate::release::signature::PublicSigningKey;
 use crate::release::{ReleaseVersion, TargetVersion};
 use crate::upgrade::UpgradeOptions;
 use crate::upgrade::minor::{BeforeFinish, MinorUpgrade};
@@ -170,7 +171,10 @@ pub struct Slots {
     /// What restoring a snapshot from before the latest finish returns to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before_finish: Option<BeforeFinish>,
-    /// The signing keys that committed releases have revoked.
+    /// The signing keys that admins have added to the cluster.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub added_keys: BTreeSet<PublicSigningKey>,
+    /// The signing keys that committed releases have revoked, on this machine or on a control plane.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked_keys: BTreeSet<KeyId>,
     /// The latest changes, oldest first.

@@ -94,7 +94,7 @@ pub fn is_workload_check(check: &str) -> bool {
 
 /// Returns whether a check can fail because of pods on other nodes.
 pub fn depends_on_other_nodes(check: &str) -> bool {
-    matches!(check, "dns" | "pod-network") || check.starts_with(POD_CHECK_PREFIX)
+    matches!(check, "dns" | "pod-network" | super::scheduled_pod::CHECK) || check.starts_with(POD_CHECK_PREFIX)
 }
 
 /// Builds the probe pod. It runs the OS image's kubeboot, which the release under test can't change.

@@ -17,6 +17,7 @@ pub mod os_image;
 pub mod plan;
 pub mod readmission;
 pub mod rules;
+pub mod scheduled_pod;
 pub mod source;
 pub mod status;
 pub mod surroundings;

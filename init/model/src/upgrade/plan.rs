@@ -284,4 +284,49 @@ mod tests {
         let plan = plan_after(change, false);
         assert!(plan.is_up_to_date && plan.refusals.is_empty());
     }
+
+    #[test]
+    fn next_etcd_comes_only_with_the_next_kubernetes() {
+        fn prepare(release: &mut VerifiedRelease, facts: &mut UpgradeFacts) {
+            release.manifest.components.insert("etcd".into(), "3.7.5".into());
+            facts.running.manifest.components.insert("etcd".into(), "3.6.16".into());
+            release.manifest.version.minor += 1;
+            facts.os_image.info.revision = 1;
+        }
+        let cases: [(Change, Option<&str>); 5] = [
+            (prepare, None),
+            (
+                |release, facts| {
+                    prepare(release, facts);
+                    facts.os_image.info.revision = 0;
+                },
+                Some("the OS image"),
+            ),
+            (
+                |release, facts| {
+                    prepare(release, facts);
+                    release.manifest.version.minor -= 1;
+                },
+                Some("together"),
+            ),
+            (
+                |release, facts| {
+                    prepare(release, facts);
+                    release.manifest.components.insert("etcd".into(), "3.8.0".into());
+                },
+                Some("found 3.8"),
+            ),
+            (
+                |release, facts| {
+                    prepare(release, facts);
+                    (facts.os_image.info.revision, facts.snapshot_length) = (0, None);
+                },
+                None,
+            ),
+        ];
+        for (change, expected) in cases {
+            let refusal = plan_after(change, false).refusals.into_iter().find(|it| it.rule == "etcd-minor");
+            assert_eq!(refusal.as_ref().map(|it| it.reason.contains(expected.unwrap_or("?"))), expected.map(|_| true));
+        }
+    }
 }

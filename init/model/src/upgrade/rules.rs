@@ -72,7 +72,10 @@ pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusa
     let VerifiedRelease { manifest: running, key, .. } = &facts.running;
     refusals.extend(match &manifest.os_image {
         Some(image) => {
-            let is_trusted = image.keys.contains(key) && !revoked.contains(key);
+            let is_added = image.trusts_added_keys() && facts.slots.added_keys.iter().any(|it| it.id() == *key);
+            let is_trusted = (image.keys.contains(key) || is_added)
+                && !revoked.contains(key)
+                && !manifest.revoked_keys.contains(key);
             let fits = (running.os.min..=running.os.max).contains(&image.level);
             let problem = if fits { format!("its key {key}") } else { format!("the OS level {}", image.level) };
             let reason = format!(
@@ -81,13 +84,7 @@ pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusa
             );
             (!is_trusted || !fits).then(|| refuse("os-keeps-release", reason))
         }
-        None => {
-            let (old, new) = (read_etcd_minor(running), read_etcd_minor(manifest));
-            let reason = format!(
-                "expected etcd {old}, found {new}, from which no rollback leads back. Fix: use another release"
-            );
-            (old != new).then(|| refuse("etcd-minor", reason))
-        }
+        None => check_etcd_version(manifest, facts),
     });
     refusals
 }
@@ -105,9 +102,25 @@ pub(crate) fn name_rule(manifest: &ReleaseManifest, error: &IncompatibleReleaseE
     Some(refuse(rule, error))
 }
 
-fn read_etcd_minor(manifest: &ReleaseManifest) -> String {
-    let version = manifest.components.get("etcd").map_or("of no version", |version| version.trim_start_matches('v'));
-    version.split('.').take(2).collect::<Vec<_>>().join(".")
+/// No rollback leads back from another minor version of etcd, so it may come only with the finish of a minor upgrade.
+fn check_etcd_version(manifest: &ReleaseManifest, facts: &UpgradeFacts) -> Option<Refusal> {
+    let running = &facts.running.manifest;
+    let (old, new, is_control_plane) = (running.etcd_minor(), manifest.etcd_minor(), facts.snapshot_length.is_some());
+    let fix = if old == new || !is_control_plane {
+        return None;
+    } else if old.map(|(major, minor)| (major, minor + 1)) != new || manifest.version.minor <= running.version.minor {
+        "take etcd's next minor version together with that of Kubernetes"
+    } else if !facts.os_image.info.holds_etcd_back() {
+        "upgrade the OS image of the control planes first"
+    } else {
+        return None;
+    };
+    let [old, new] =
+        [old, new].map(|it| it.map_or("of no version".to_owned(), |(major, minor)| format!("{major}.{minor}")));
+    Some(refuse(
+        "etcd-minor",
+        format!("expected etcd {old}, found {new}, from which no rollback leads back. Fix: {fix}"),
+    ))
 }
 
 pub(crate) fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage) -> Option<Refusal> {

@@ -91,6 +91,8 @@ pub fn render_slots(slots: &Slots, progress: &UpgradeProgress) -> String {
     }
     let lowest = slots.lowest_allowed.map(|version| format!("{version}: no older release runs on this machine's data"));
     lines.extend(lowest.map(|text| ("lowest".to_owned(), text)));
+    let added = slots.added_keys.iter().map(|key| key.id()).filter(|id| !slots.revoked_keys.contains(id));
+    lines.extend(added.map(|id| ("added".to_owned(), format!("the signing key {id}"))));
     lines.extend(slots.revoked_keys.iter().map(|key| ("revoked".to_owned(), format!("the signing key {key}"))));
     lines.extend(progress.activity.clone().map(|activity| ("now".to_owned(), activity)));
     for (program, count) in &progress.old_programs {

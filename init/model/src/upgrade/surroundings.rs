@@ -47,7 +47,8 @@ pub enum Disturbance {
 }
 
 const MAX_IO_PRESSURE: f32 = 30.0;
-const MAX_CLOCK_STEP: u64 = 60;
+/// In seconds.
+pub const MAX_CLOCK_STEP: u64 = 60;
 
 impl Surroundings {
     pub fn find_disturbance(&self) -> Option<Disturbance> {

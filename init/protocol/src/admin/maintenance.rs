@@ -47,6 +47,8 @@ pub enum MaintenanceRequest {
     ReleaseVerify {},
     /// Answer: `{"node": …}`.
     Node { name: String, action: NodeAction, drain_timeout: Option<u32>, force: bool },
+    /// Says what a drain or a stop would do to a node's pods. Answer: a list of sentences.
+    DrainWarnings { name: String, action: NodeAction, drain_timeout: Option<u32> },
     /// Answer: a list with the new [`model::etcd::snapshots::Snapshot`].
     EtcdSnapshot {},
     /// Answer: the list of all snapshots.
@@ -127,6 +129,7 @@ impl MaintenanceRequest {
             | Self::ReleaseVerify {}
             | Self::ResetTarget {}
             | Self::Reset { .. }
+            | Self::DrainWarnings { .. }
             | Self::Node { .. } => true,
             Self::SteerUpgrade { .. }
             | Self::EtcdSnapshot {}
@@ -149,6 +152,7 @@ impl MaintenanceRequest {
             | Self::ReleaseVerify {}
             | Self::ResetTarget {}
             | Self::Reset { .. }
+            | Self::DrainWarnings { .. }
             | Self::Node { .. }
             | Self::EtcdSnapshot {}
             | Self::EtcdList {}
@@ -180,6 +184,7 @@ impl MaintenanceRequest {
                 UpgradeCommand::Finish => "upgrade finish",
                 UpgradeCommand::RollBack => "rollback --cluster",
                 UpgradeCommand::Override { .. } => "upgrade override",
+                UpgradeCommand::TrustKeys(_) => "release trust",
                 UpgradeCommand::Configure(_) => "upgrade configure",
             }),
             Self::ReleaseList {} => "release list".to_owned(),
@@ -187,6 +192,7 @@ impl MaintenanceRequest {
             Self::Node { name, action, force, .. } => {
                 format!("node {action:?} {name}{}", flag(" --force", *force)).to_lowercase()
             }
+            Self::DrainWarnings { name, .. } => format!("drain-warnings {name}"),
             Self::EtcdSnapshot {} => "etcd snapshot".to_owned(),
             Self::EtcdList {} => "etcd list".to_owned(),
             Self::EtcdRestore { snapshot, .. } => format!("etcd restore {snapshot}"),
@@ -214,6 +220,7 @@ impl MaintenanceRequest {
             Self::ReleaseVerify {} => "The releases can't be verified",
             Self::Node { action: NodeAction::Drain, .. } => "The node was not drained",
             Self::Node { .. } => "The machine keeps running",
+            Self::DrainWarnings { .. } => "The node's pods can't be listed",
             Self::EtcdSnapshot {} => "No snapshot was taken",
             Self::EtcdList {} => "The snapshots can't be listed",
             Self::EtcdRestore { .. } => "No snapshot was restored",
@@ -243,7 +250,9 @@ impl MaintenanceRequest {
             Self::Upgrade { options: UpgradeOptions { lease: Some(_), .. }, .. } => {
                 Err(("only the cluster grants an upgrade lease".to_owned(), "add --cluster."))
             }
-            Self::Node { name, .. } | Self::Reset { name, .. } if find_rfc1123_problem(name).is_some() => {
+            Self::Node { name, .. } | Self::DrainWarnings { name, .. } | Self::Reset { name, .. }
+                if find_rfc1123_problem(name).is_some() =>
+            {
                 Err(("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"))
             }
             Self::Backup { recipients, .. } if recipients.len() > MAX_RECIPIENTS => Err((
@@ -269,7 +278,8 @@ impl MaintenanceRequest {
     }
 }
 
-fn is_recipient(key: &str) -> bool {
+/// Whether age can encrypt for this public key.
+pub fn is_recipient(key: &str) -> bool {
     let is_age_key = key.starts_with("age1") && key.len() <= 4096 && key.bytes().all(|it| it.is_ascii_alphanumeric());
     is_age_key
         || (!key.contains('\n') && AdminKeyLine::parse(key).is_ok_and(|it| RECIPIENT_KEY_TYPES.contains(&it.kind)))

@@ -125,7 +125,14 @@ impl AdmissionTransaction {
             }
         };
         let attempt_id = format!("{:016x}", u64::from_be_bytes(attempt_id));
-        (AdmissionTransaction { admission, attempt_id, now, state, retries: 0, holds_use: false }, request)
+        let transaction = AdmissionTransaction { admission, attempt_id, now, state, retries: 0, holds_use: false };
+        match transaction.admission {
+            Admission { is_new: true, consumed_token: None, .. } => {
+                let request = ApiRequest::Create(transaction.pending_node(None));
+                (AdmissionTransaction { state: State::WritingNode, ..transaction }, request)
+            }
+            _ => (transaction, request),
+        }
     }
 
     /// Returns what to do after an answer from the API server.

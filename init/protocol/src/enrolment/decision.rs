@@ -74,12 +74,14 @@ pub struct ClusterPolicy {
 pub struct Admission {
     /// The node as it will be recorded.
     pub node: NodeRecord,
-    /// The token that loses one use. `None` for a node that is already recorded.
+    /// The token that loses one use. `None` for a node that was admitted before.
     pub consumed_token: Option<[u8; SECRET_LENGTH]>,
+    /// Whether the node's record has to be created, with a token or after a restore.
+    pub is_new: bool,
 }
 
 /// Decides whether the machine is admitted. `token_verified` says whether the token's signature is valid for the
-/// key in `facts.token`.
+/// key in `facts.token`. A statement in the request must have been verified.
 ///
 /// # Errors
 /// The first reason against the admission.
@@ -99,12 +101,17 @@ pub fn decide_admission(
             check_new_node(now, request, facts)?;
             (role, Some(token))
         }
+        // The cluster has admitted this worker after the snapshot from which it was restored.
+        ConnectionPurpose::Rejoin if facts.node_with_key.is_none() && has_own_statement(request) => {
+            check_new_node(now, request, facts)?;
+            (NodeRole::Worker, None)
+        }
         ConnectionPurpose::Rejoin => (find_enrolled_role(request, facts)?, None),
         ConnectionPurpose::Administer => {
             return Err(RejectionReason::UnexpectedMessage { expected: "admin", received: "request" });
         }
     };
-    check_address(policy, request, role, facts)?;
+    check_address(policy, request, facts)?;
     if now.abs_diff(request.time) > MAX_CLOCK_SKEW {
         return Err(RejectionReason::ClockSkew { server_time: now, client_time: request.time });
     }
@@ -117,7 +124,11 @@ pub fn decide_admission(
         });
     }
     let node = NodeRecord { name: request.name.clone(), role, public_key: request.node_key, address: request.address };
-    Ok(Admission { node, consumed_token })
+    Ok(Admission { node, consumed_token, is_new: enrolled_node.is_none() })
+}
+
+fn has_own_statement(request: &EnrolmentRequest) -> bool {
+    request.statement.as_ref().is_some_and(|it| it.describes(NodeRole::Worker, &request.name, &request.node_key))
 }
 
 /// Checks whether the token admits a machine of that role now. The machine gets the same answer for every problem
@@ -194,7 +205,6 @@ fn find_enrolled_role(request: &EnrolmentRequest, facts: &AdmissionFacts) -> Res
 fn check_address(
     policy: &ClusterPolicy,
     request: &EnrolmentRequest,
-    role: NodeRole,
     facts: &AdmissionFacts,
 ) -> Result<(), RejectionReason> {
     let address = request.address;
@@ -208,12 +218,8 @@ fn check_address(
     if is_unusable || policy.pod_and_service_ranges.iter().any(|range| range.contains(address)) {
         return Err(RejectionReason::InvalidAddress(address));
     }
-    match (&facts.address_owner, &facts.node_with_key) {
-        (Some(name), _) if *name != request.name => Err(RejectionReason::AddressTaken { address, node: name.clone() }),
-        // The members of etcd know each other by their addresses.
-        (_, Some(node)) if role == NodeRole::ControlPlane && node.address != address => {
-            Err(RejectionReason::ControlPlaneMoved { from: node.address, to: address })
-        }
+    match &facts.address_owner {
+        Some(name) if *name != request.name => Err(RejectionReason::AddressTaken { address, node: name.clone() }),
         _ => Ok(()),
     }
 }

@@ -144,6 +144,7 @@ impl HandshakeError {
                         | Rejection::ClockSkew
                         | Rejection::NameTaken
                         | Rejection::InvalidAddress
+                        | Rejection::PodCidrFull { .. }
                         | Rejection::VersionSkew { .. }
                 )
             }
@@ -221,9 +222,16 @@ fn explain_rejection(
             &["to join it again as a new machine: kubeboot reset, and a fresh token from: kubeboot token create"],
         ),
         Rejection::InvalidAddress => explain(
-            "a node of this cluster can't have this machine's address: it is local, belongs to another node or to the \
-             range of pods or Services, or is not the one with which this control plane joined",
+            "a node of this cluster can't have this machine's address: it is local, or belongs to another node or to \
+             the range of pods or Services",
             &["give this machine the address that it had, or one that is free"],
+        ),
+        Rejection::PodCidrFull { capacity } => explain(
+            format!("the cluster's pod CIDR has room for {capacity} nodes, and the cluster has as many"),
+            &[
+                "remove a node that is gone: kubeboot node remove NAME",
+                "or found a cluster with a larger cluster.pod-cidr: a /11 has room for 8,192 nodes",
+            ],
         ),
         Rejection::ClockSkew => explain_clock_skew(local_time, server_time),
         Rejection::VersionSkew { oldest_api_server, newest_api_server } => {

@@ -12,10 +12,12 @@ use zeroize::Zeroizing;
 
 use crate::enrolment::handshake_error::HandshakeError;
 use crate::enrolment::message::{
-    ConnectionPurpose, EnrolmentRequest, Grant, Message, ProtocolVersions, TokenProof, max_length,
+    ConnectionPurpose, EnrolmentRequest, FIRST_VERSION_WITH_RETURNS, Grant, Message, ProtocolVersions, TokenProof,
+    max_length,
 };
 use crate::enrolment::server_proof::{PendingServer, VerifiedServer};
 use crate::enrolment::transcript::{Exporter, SignatureLabel};
+use model::certificates::statement::NodeStatement;
 
 /// How a machine authenticates itself.
 #[derive(Clone)]
@@ -109,6 +111,7 @@ pub struct JoinHandshake<'a> {
     machine: JoiningMachine,
     credential: Credential,
     node_key: &'a dyn Sign,
+    statement: Option<NodeStatement>,
     state: State,
 }
 
@@ -134,7 +137,12 @@ impl<'a> JoinHandshake<'a> {
     ) -> (Self, Vec<u8>) {
         let (pending, hello) =
             PendingServer::new(versions, credential.purpose(), credential.cluster_fingerprint(), exporter, nonce);
-        (JoinHandshake { machine, credential, node_key, state: State::AwaitProof(pending) }, hello)
+        (JoinHandshake { machine, credential, node_key, statement: None, state: State::AwaitProof(pending) }, hello)
+    }
+
+    /// Lets a returning worker present the cluster's statement about it.
+    pub fn set_statement(&mut self, statement: Option<NodeStatement>) {
+        self.statement = statement;
     }
 
     /// The length of the longest message that may arrive now, in bytes.
@@ -183,6 +191,10 @@ impl<'a> JoinHandshake<'a> {
             token: token
                 .as_ref()
                 .map(|(key, _)| TokenProof { id: compute_fingerprint(&key.public_key()), signature: unsigned }),
+            statement: self
+                .statement
+                .clone()
+                .filter(|_| token.is_none() && server.version >= FIRST_VERSION_WITH_RETURNS),
         };
         let draft = Message::Request(request.clone()).encode().map_err(HandshakeError::InvalidOwnMessage)?;
         let signed_part = request.signed_part(&draft);

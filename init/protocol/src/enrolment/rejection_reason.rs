@@ -115,12 +115,10 @@ pub enum RejectionReason {
         /// The name of that node.
         node: String,
     },
-    /// A control plane wants to rejoin with another address.
-    ControlPlaneMoved {
-        /// The recorded address.
-        from: IpAddr,
-        /// The new one.
-        to: IpAddr,
+    /// Every block of the pod CIDR belongs to a node.
+    PodCidrFull {
+        /// The number of blocks.
+        capacity: u64,
     },
     /// The clocks differ too much.
     ClockSkew {
@@ -174,9 +172,8 @@ impl RejectionReason {
             RejectionReason::KeyRemoved => Rejection::Removed,
             RejectionReason::KeyOfOtherNode { .. } => Rejection::OtherNode,
             RejectionReason::NameTaken { .. } | RejectionReason::NameReserved { .. } => Rejection::NameTaken,
-            RejectionReason::InvalidAddress(_)
-            | RejectionReason::AddressTaken { .. }
-            | RejectionReason::ControlPlaneMoved { .. } => Rejection::InvalidAddress,
+            RejectionReason::InvalidAddress(_) | RejectionReason::AddressTaken { .. } => Rejection::InvalidAddress,
+            RejectionReason::PodCidrFull { capacity } => Rejection::PodCidrFull { capacity: *capacity },
             RejectionReason::ClockSkew { .. } => Rejection::ClockSkew,
             RejectionReason::VersionSkew { oldest_api_server, newest_api_server, .. } => {
                 Rejection::VersionSkew { oldest_api_server: *oldest_api_server, newest_api_server: *newest_api_server }
@@ -287,8 +284,8 @@ impl fmt::Display for RejectionReason {
             RejectionReason::AddressTaken { address, node } => {
                 write!(f, "its address {address} belongs to the node {node}")
             }
-            RejectionReason::ControlPlaneMoved { from, to } => {
-                write!(f, "a control plane can't change its address, and this one changed it from {from} to {to}")
+            RejectionReason::PodCidrFull { capacity } => {
+                write!(f, "the pod CIDR has room for {capacity} nodes, and the cluster has as many")
             }
             RejectionReason::ClockSkew { server_time, client_time } => {
                 let direction = if client_time < server_time { "behind" } else { "ahead of" };

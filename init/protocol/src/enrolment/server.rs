@@ -16,8 +16,8 @@ use zeroize::Zeroizing;
 use crate::enrolment::access_log::{AccessLogEntry, ClientClaims, HandshakeOutcome};
 use crate::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy, decide_admission};
 use crate::enrolment::message::{
-    ClusterIdentity, ConnectionPurpose, EnrolmentRequest, FIRST_VERSION_WITH_STATEMENTS, Grant, Hello, Message,
-    ProtocolVersions, ServerProof, WorkerProof, max_length,
+    ClusterIdentity, ConnectionPurpose, EnrolmentRequest, FIRST_VERSION_WITH_RETURNS, FIRST_VERSION_WITH_STATEMENTS,
+    Grant, Hello, Message, ProtocolVersions, Rejection, ServerProof, WorkerProof, max_length,
 };
 use crate::enrolment::rejection_reason::RejectionReason;
 use crate::enrolment::transcript::{Exporter, SignatureLabel, Transcript, hint_matches};
@@ -76,6 +76,8 @@ pub enum TransactionOutcome {
     Committed,
     /// The facts behind the decision have changed in the meantime. Nothing was recorded.
     Conflict,
+    /// The pod CIDR has no block left for a new node. Contains the number of its blocks. Nothing was recorded.
+    PodCidrFull(u64),
 }
 
 /// A certificate that has to be issued.
@@ -224,7 +226,7 @@ impl<'a> ServerHandshake<'a> {
             (_, ServerEvent::TimedOut) => Err(RejectionReason::TimedOut),
             (_, ServerEvent::EffectFailed(reason)) => Err(RejectionReason::ServerFailure(reason)),
             (State::AwaitHello, ServerEvent::Message(bytes)) => self.handle_hello(now, bytes),
-            (State::AwaitRequest(purpose), ServerEvent::Message(bytes)) => self.handle_request(purpose, bytes),
+            (State::AwaitRequest(purpose), ServerEvent::Message(bytes)) => self.handle_request(now, purpose, bytes),
             (State::AwaitAdminProof, ServerEvent::Message(bytes)) => self.handle_admin_proof(bytes),
             (State::AwaitFacts(pending), ServerEvent::FactsLoaded(facts)) => self.handle_facts(now, pending, *facts),
             (State::AwaitRecord(pending, admission, certificates), ServerEvent::AdmissionRecorded(outcome)) => {
@@ -247,7 +249,12 @@ impl<'a> ServerHandshake<'a> {
 
     fn reject(&mut self, reason: RejectionReason) -> Vec<Effect> {
         self.state = State::Ended;
-        let message = reason.to_rejection().and_then(|rejection| Message::Rejection(rejection).encode().ok());
+        let rejection = reason.to_rejection().map(|rejection| match rejection {
+            // An older machine then points to this server's log.
+            Rejection::PodCidrFull { .. } if self.version < FIRST_VERSION_WITH_RETURNS => Rejection::InvalidRequest,
+            rejection => rejection,
+        });
+        let message = rejection.and_then(|rejection| Message::Rejection(rejection).encode().ok());
         let mut effects = vec![self.log_outcome(HandshakeOutcome::Rejected(reason))];
         effects.extend(message.map(Effect::Send));
         effects.push(Effect::Close);
@@ -334,8 +341,8 @@ impl<'a> ServerHandshake<'a> {
         Message::ServerProof(proof).encode().map_err(RejectionReason::MalformedMessage)
     }
 
-    fn handle_request(&mut self, purpose: ConnectionPurpose, bytes: &[u8]) -> EffectsOrRejection {
-        let request = match Message::decode(bytes).map_err(RejectionReason::MalformedMessage)? {
+    fn handle_request(&mut self, now: UnixSeconds, purpose: ConnectionPurpose, bytes: &[u8]) -> EffectsOrRejection {
+        let mut request = match Message::decode(bytes).map_err(RejectionReason::MalformedMessage)? {
             Message::Request(request) => request,
             other => return Err(RejectionReason::UnexpectedMessage { expected: "request", received: other.name() }),
         };
@@ -354,6 +361,8 @@ impl<'a> ServerHandshake<'a> {
             return Err(RejectionReason::InvalidNodeSignature);
         }
         let signed_bytes = signed_bytes(token_label);
+        let ClusterIdentity { id, identity_key, .. } = &self.context.cluster;
+        request.statement.take_if(|statement| statement.verify(id, identity_key, now).is_err());
         let pending = PendingRequest { purpose, signed_bytes, request, token_verified: None, lookups: 0 };
         Ok(self.load_facts(Box::new(pending)))
     }
@@ -416,6 +425,7 @@ impl<'a> ServerHandshake<'a> {
         outcome: TransactionOutcome,
     ) -> EffectsOrRejection {
         match outcome {
+            TransactionOutcome::PodCidrFull(capacity) => Err(RejectionReason::PodCidrFull { capacity }),
             TransactionOutcome::Conflict if pending.lookups >= MAX_LOOKUPS => Err(RejectionReason::Contended),
             TransactionOutcome::Conflict => Ok(self.load_facts(pending)),
             TransactionOutcome::Committed => {

@@ -39,6 +39,8 @@ pub(super) struct VerifiedServer {
     pub(super) cluster: ClusterRecord,
     pub(super) node: VerifiedNode,
     pub(super) time: UnixSeconds,
+    /// The version of the protocol that both sides use.
+    pub(super) version: u8,
     exporter: Exporter,
     transcript: Transcript,
 }
@@ -83,7 +85,7 @@ impl PendingServer {
         let cluster = verify_cluster_identity(&proof.cluster, &self.expected_fingerprint)
             .map_err(HandshakeError::InvalidServerProof)?;
         self.check_signature(bytes, &proof.cluster.identity_key, SignatureLabel::Server, &proof.signature)?;
-        Ok(self.into_verified(bytes, cluster, proof.time, VerifiedNode::ControlPlane))
+        Ok(self.into_verified(bytes, cluster, (proof.time, proof.versions), VerifiedNode::ControlPlane))
     }
 
     /// Verifies a worker's proof: the fingerprint authenticates the identity key, the identity key the statement, and
@@ -113,7 +115,7 @@ impl PendingServer {
         })?;
         self.check_signature(bytes, &statement.node_key, SignatureLabel::Worker, &proof.signature)?;
         let worker = VerifiedNode::Worker { name: statement.name.clone() };
-        Ok(self.into_verified(bytes, cluster, proof.time, worker))
+        Ok(self.into_verified(bytes, cluster, (proof.time, proof.versions), worker))
     }
 
     /// Verifies that `key` signed the message with this label on this connection.
@@ -135,12 +137,13 @@ impl PendingServer {
         self,
         bytes: &[u8],
         cluster: ClusterRecord,
-        time: UnixSeconds,
+        (time, versions): (UnixSeconds, ProtocolVersions),
         node: VerifiedNode,
     ) -> VerifiedServer {
+        let version = self.versions.negotiate(versions).unwrap_or_default();
         let PendingServer { exporter, mut transcript, .. } = self;
         transcript.add(bytes);
-        VerifiedServer { cluster, node, time, exporter, transcript }
+        VerifiedServer { cluster, node, time, version, exporter, transcript }
     }
 }
 

@@ -176,6 +176,7 @@ mod tests {
             boot_count: 3,
             emulated_version: None,
             kubelet_version: None,
+            keeps_previous_etcd: false,
             skipped: vec![SkippedRelease {
                 location: ReleaseLocation::Slot(Slot::A),
                 reason: "its manifest is not what was signed".into(),

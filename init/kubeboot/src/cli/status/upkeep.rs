@@ -6,11 +6,12 @@ use model::health::{HealthCheckResult, parse_node, upkeep};
 use model::kubernetes::containerd::CNI_CONFIG_DIR;
 use model::kubernetes::select_loopback_address;
 
+use crate::admin::scheduled_backup::check_backups;
 use crate::etcd::{EtcdClient, format_client_url};
 use crate::machine::disk::measure_disk_space;
 use crate::node::ThisNode;
-use crate::sys::files;
 use crate::sys::root::SystemRoot;
+use crate::sys::{files, tcp};
 
 /// Leaves out what can't be observed. The health checks report a program that does not answer.
 pub(super) fn run_checks(
@@ -19,11 +20,13 @@ pub(super) fn run_checks(
     (certificates, now): (&[CertificateStatus], UnixSeconds),
     is_api_silent: bool,
 ) -> Vec<HealthCheckResult> {
-    let is_control_plane = this_node.is_control_plane();
+    let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
     let results = [
         ("disk", measure_disk_space(root).ok().map(|disk| upkeep::check_disk(disk, is_control_plane))),
         ("etcd-space", is_control_plane.then(|| check_etcd(root, this_node)).flatten()),
         ("authorities", upkeep::check_authorities(certificates, now)),
+        ("address", Some(upkeep::check_address(&node.name, node.address, tcp::has_address(node.address)))),
+        ("backup", (is_control_plane && !is_api_silent).then(|| check_backups(root, this_node, now)).flatten()),
         ("registration", (!is_api_silent).then(|| check_registration(root, this_node)).flatten()),
     ];
     results.into_iter().filter_map(|(check, result)| Some(HealthCheckResult::new(check, result?))).collect()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::certificates::profile::build_node_specs;
+use model::certificates::statement::NodeStatement;
 use model::certificates::{Sign as _, UnixSeconds};
 use model::console_text::{self, ErrorReport};
 use model::hex::decode_hex;
@@ -59,6 +60,7 @@ pub struct EnrolmentClient {
     discover: DiscoverFn,
     own_settings: PinnedSettings,
     node_key: Ed25519Key,
+    statement: Option<NodeStatement>,
     certificate_requests: [Vec<u8>; 4],
     private_keys: [Zeroizing<String>; 4],
     tls_config: Arc<ClientConfig>,
@@ -96,6 +98,7 @@ impl EnrolmentClient {
             (certificate_requests[index], private_keys[index]) = keys::create_signing_request(request)?;
         }
         let tls_config = tls::build_client_config().map_err(HostError::unexpected)?;
+        let statement = files::read_optional(&root.path(paths::WORKER_STATEMENT)).ok().flatten();
         let address = node.address;
         let discover: DiscoverFn =
             Box::new(move |key| discovery::discover_control_planes(address, key, DISCOVERY_TIMEOUT));
@@ -107,6 +110,7 @@ impl EnrolmentClient {
             discover,
             own_settings,
             node_key,
+            statement: statement.and_then(|file| NodeStatement::parse_file(&file).ok()),
             certificate_requests,
             private_keys,
             tls_config,
@@ -280,6 +284,7 @@ impl EnrolmentClient {
         let exporter = channel.exporter();
         let (mut handshake, hello) =
             JoinHandshake::start(machine, self.credential.clone(), &self.node_key, exporter, random::generate_bytes());
+        handshake.set_statement(self.statement.clone());
         let mut message = Zeroizing::new(hello);
         for _ in 0..MAX_MESSAGES {
             let answer = channel.send(&message).and_then(|()| channel.receive(handshake.max_message_length()));

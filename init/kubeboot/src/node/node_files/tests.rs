@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
+use model::certificates::verification::{is_signed_by, parse_certificate};
 use model::certificates::{DAY, LeafCertificate};
 use model::kubernetes::sample;
 use model::plan::StateError;
@@ -223,7 +224,48 @@ fn authorities_and_identity_survive_the_loss_of_other_files() {
 }
 
 #[test]
-fn node_certificates_are_renewed_and_authorities_are_not() {
+fn authorities_are_renewed_with_their_own_keys() {
+    let (_folder, root) = create_test_machine();
+    bootstrap_node(&root, NOW);
+    let read = |path: &str| parse_certificate(&std::fs::read(root.path(path)).unwrap()).unwrap();
+    let (first, mut renewals) = (read(paths::CLUSTER_CA), Vec::new());
+    // The last step is that of a cluster that was off until its authorities had expired.
+    for year in (1..=30).chain([60]) {
+        let (now, before) = (NOW + year * 365 * DAY, read(paths::CLUSTER_CA));
+        bootstrap_node(&root, now);
+        let after = read(paths::CLUSTER_CA);
+        renewals.extend((after != before).then_some(year));
+        assert!(is_signed_by(&read("/etc/kubernetes/pki/apiserver.crt"), &first));
+        assert_eq!(after.validity.not_before, first.validity.not_before);
+    }
+    assert_eq!(renewals, [7, 14, 21, 28, 60]);
+    // The clock was wrong.
+    bootstrap_node(&root, NOW);
+}
+
+#[test]
+fn moved_control_plane_keeps_its_cluster_after_any_power_cut() {
+    let mut moved = build_spec();
+    moved.node.address = [198, 51, 100, 9].into();
+    let server = kubernetes::format_api_server_url(moved.node.address);
+    for operations in (0..).step_by(3) {
+        let (_folder, root) = create_test_machine();
+        bootstrap_node(&root, NOW);
+        let (id, plan) = (read_cluster_id(&root), || {
+            plan::plan_control_plane(&moved, &observe_node_files(&root, &moved), NOW).unwrap()
+        });
+        let create_executor = || PlanExecutor::new(&root, NOW, server.clone(), None);
+        let has_finished = create_executor().cut_power_after(operations).run(&plan(), |_, _| {}).is_ok();
+        create_executor().run(&plan(), |_, _| {}).unwrap();
+        assert_eq!((plan(), read_cluster_id(&root)), (Vec::new(), id), "cut at {operations}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn node_certificates_are_renewed_and_authorities_are_not_replaced() {
     let (_folder, root) = create_test_machine();
     bootstrap_node(&root, NOW);
     let issued = |now| -> Vec<String> {

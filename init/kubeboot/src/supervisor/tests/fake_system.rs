@@ -52,6 +52,10 @@ pub enum Fault {
     PodsRestarted,
     SwapStep,
     Boot,
+    /// The boot has failed three times, and is repeated.
+    RepeatedBoots,
+    /// The same, and the clock was set since.
+    ClockSetAfterBoots,
     PowerCut,
     LeaseLost,
     OtherControlPlaneAway,
@@ -81,6 +85,7 @@ pub struct FakeSystem {
     actions: RefCell<Vec<&'static str>>,
     script: RefCell<Script>,
     is_rebooting: Cell<bool>,
+    has_read_boot_time: Cell<bool>,
 }
 
 impl FakeSystem {
@@ -98,6 +103,7 @@ impl FakeSystem {
             actions: RefCell::default(),
             script: RefCell::new(Box::new(|_| None)),
             is_rebooting: Cell::new(false),
+            has_read_boot_time: Cell::new(false),
         });
         system.boot();
         let release = system.machine.store_release(&mut file).unwrap();
@@ -140,6 +146,7 @@ impl FakeSystem {
     }
 
     pub fn boot(self: &Rc<Self>) {
+        self.has_read_boot_time.set(false);
         files::remove_file(&self.machine.root.path(paths::UPGRADE_PROGRESS)).unwrap();
         activate_release(&self.machine.root, &mut |release| self.mount_release(release)).unwrap();
         self.second.update(|second| second + BOOT_TIME);
@@ -243,7 +250,16 @@ impl System for Rc<FakeSystem> {
         false
     }
 
+    fn read_boot_time(&self) -> u64 {
+        // The supervisor asks first at its start.
+        let is_running = self.has_read_boot_time.replace(true);
+        if is_running && self.find_fault() == Some(Fault::ClockSetAfterBoots) { 3600 } else { 0 }
+    }
+
     fn read_boot_state(&self) -> Result<(Option<String>, u32), HostError> {
+        if matches!(self.find_fault(), Some(Fault::RepeatedBoots | Fault::ClockSetAfterBoots)) {
+            return Ok((Some("activating".to_owned()), 3));
+        }
         let has_failed = matches!(self.find_fault(), Some(Fault::Boot | Fault::Surroundings(_)));
         Ok((Some(if has_failed { "failed" } else { "active" }.to_owned()), 0))
     }

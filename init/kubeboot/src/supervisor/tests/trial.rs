@@ -273,6 +273,8 @@ fn first_boot_after_a_live_trial_still_counts() {
     for (fault, states) in [
         (Fault::Boot, "trial committed suspect condemned"),
         (Fault::Surroundings(Disturbance::DiskFull(0)), "trial committed"),
+        (Fault::RepeatedBoots, "trial committed suspect condemned"),
+        (Fault::ClockSetAfterBoots, "trial committed"),
         // The failed boot may be why the network is away.
         (lose_network(), "trial committed suspect condemned"),
     ] {

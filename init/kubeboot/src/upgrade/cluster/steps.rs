@@ -136,7 +136,7 @@ fn request_minor_step(
 fn roll_back(root: &SystemRoot, this_node: &ThisNode, rollout: &Rollout) -> Result<(), StepHindrance> {
     let status = read_release_status(root)?;
     let Some(slot) = find_slot_to_leave(rollout, &status) else { return Ok(()) };
-    let rollback = Rollback::plan(&ReleaseStore::open(root)?, &status.table, slot)
+    let mut rollback = Rollback::plan(&ReleaseStore::open(root)?, &status.table, slot)
         .ok_or_else(|| refuse_step("no other committed release may run on this machine"))?;
     let check_others = || match this_node.is_control_plane() && status.runs(rollout.version(), rollout.digest) {
         true => etcd::check_other_control_planes(root, this_node).map_err(StepHindrance::Waiting),
@@ -147,6 +147,7 @@ fn roll_back(root: &SystemRoot, this_node: &ThisNode, rollout: &Rollout) -> Resu
     if let Some(seconds) = rollout.options.drain_timeout.filter(|_| stops_pods && status.is_settled())
         && maintenance::has_other_nodes(root, this_node)?
     {
+        rollback.take_snapshot(root, this_node);
         let drained =
             maintenance::drain_this_node(root, this_node, Duration::from_secs(seconds.into()), &mut || Ok(()));
         if let Err(RemovalStepError::Failed(error)) = drained {

@@ -9,7 +9,7 @@ use crate::sys::root::SystemRoot;
 use model::cluster_upgrade::object;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};
-use model::upgrade::UpgradeOptions;
+use model::upgrade::{UpgradeOptions, scheduled_pod};
 use serde_json::json;
 
 const MAX_UPDATE_ATTEMPTS: usize = 8;
@@ -23,10 +23,19 @@ pub fn update_object<T, E>(
     api: &ApiClient,
     change: impl Fn(&mut UpgradeObject, &[ClusterNode]) -> Result<T, E>,
 ) -> Result<Result<T, E>, HostError> {
+    update_object_with(api, |_| list_nodes(api, ""), change)
+}
+
+/// Does the same with the nodes that `read_nodes` returns after the object was read.
+pub fn update_object_with<T, E>(
+    api: &ApiClient,
+    read_nodes: impl Fn(&UpgradeObject) -> Result<Vec<ClusterNode>, HostError>,
+    change: impl Fn(&mut UpgradeObject, &[ClusterNode]) -> Result<T, E>,
+) -> Result<Result<T, E>, HostError> {
     for _ in 0..MAX_UPDATE_ATTEMPTS {
         let before = read_object(api)?;
         let mut after = before.clone();
-        let result = change(&mut after, &list_nodes(api, "")?);
+        let result = change(&mut after, &read_nodes(&before)?);
         let written = match &before.metadata {
             _ if result.is_err() || (after == before && before.has_current_labels()) => return Ok(result),
             Some(_) => api.put(object::PATH, &after.to_config_map()),
@@ -53,7 +62,11 @@ pub fn read_nodes<'a>(api: &ApiClient, names: impl Iterator<Item = &'a String>) 
 }
 
 pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Result<(), HostError> {
-    let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(report)?}}});
+    let mut patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(report)?}}});
+    // A trial that was cut short may have left it.
+    if report.is_settled {
+        patch["metadata"]["labels"] = json!({scheduled_pod::NODE_LABEL: null});
+    }
     api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch).map(drop).context("can't report this node's release")
 }
 

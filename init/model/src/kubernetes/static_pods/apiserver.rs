@@ -3,12 +3,18 @@
 use crate::kubernetes::containerd::build_proxy_variables;
 use crate::kubernetes::static_pods::{CIPHER_SUITES, Mount, Probes, StaticPod};
 use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, encryption, format_endpoint, policies};
+use crate::no_proxy::list_node_networks;
 use crate::settings::url_has_credentials;
 
 pub(super) const NAME: &str = "kube-apiserver";
 
 /// Files that the API server reads only when it starts. It reloads the other certificates and keys.
-pub(super) const STARTUP_FILES: &[&str] = &["/etc/kubernetes/pki/sa.pub"];
+pub(super) const STARTUP_FILES: &[&str] = &[
+    "/etc/kubernetes/pki/sa.pub",
+    "/etc/kubernetes/pki/ca.crt",
+    "/etc/kubernetes/pki/etcd/ca.crt",
+    "/etc/kubernetes/pki/kubelet-serving-ca.crt",
+];
 
 pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
     let address = context.node.address;
@@ -29,7 +35,9 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
         )],
         flags: [build_flags(context), build_hardening_flags()].concat(),
         cpu_request: "250m",
-        memory_request: None,
+        // With etcd, CoreDNS and the kubelet's reserve, this is what preflight demands of a control plane. The kubelet
+        // can't reserve it, because that would also lower the limit of all pods together, this one included.
+        memory_request: context.reserves_memory.then_some("454Mi"),
         port: API_PORT,
         probes: Probes {
             host: address.to_string(),
@@ -38,10 +46,18 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
             readiness_path: Some("/readyz"),
         },
         mounts,
-        // Webhooks and identity providers may be outside the cluster. Everybody who can read pods sees these
-        // variables, so they must not contain passwords.
-        environment: build_proxy_variables(context, |url| !url_has_credentials(url)),
+        environment: build_environment(context),
     }
+}
+
+/// Webhooks and identity providers may be outside the cluster. Everybody who can read pods sees these variables, so
+/// they must not contain passwords.
+fn build_environment(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
+    let mut variables = build_proxy_variables(context, |url| !url_has_credentials(url));
+    for (_, hosts) in variables.iter_mut().filter(|(name, _)| *name == "NO_PROXY") {
+        *hosts += &format!(",{}", list_node_networks(context.node.address).join(","));
+    }
+    variables
 }
 
 /// Returns the flags that kubeadm sets too.

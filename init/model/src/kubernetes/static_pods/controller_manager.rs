@@ -7,6 +7,7 @@ use crate::kubernetes::kubelet::VOLUME_PLUGIN_DIR;
 use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_leader_election_flags};
 
 pub(super) const NAME: &str = "kube-controller-manager";
+pub(super) const PORT: u16 = 10257;
 
 const KUBECONFIG: &str = "/etc/kubernetes/controller-manager.conf";
 
@@ -34,7 +35,7 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
         flags: build_flags(context),
         cpu_request: "100m",
         memory_request: None,
-        port: 10257,
+        port: PORT,
         probes: Probes {
             host: "127.0.0.1".to_owned(),
             scheme: "HTTPS",

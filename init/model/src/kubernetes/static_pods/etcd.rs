@@ -8,7 +8,10 @@ use crate::paths;
 
 pub(super) const NAME: &str = "etcd";
 
-const METRICS_PORT: u16 = 2381;
+/// Files that etcd reads only when it starts. It reloads its own certificates.
+pub(super) const STARTUP_FILES: &[&str] = &["/etc/kubernetes/pki/etcd/ca.crt"];
+
+pub(super) const METRICS_PORT: u16 = 2381;
 
 /// Returns the members that etcd contacts at its first start, as `name=url,…`. `own_url` is this member's peer URL.
 fn format_initial_cluster(context: &RenderContext<'_>, own_url: &str) -> String {

@@ -23,6 +23,9 @@ use crate::paths;
 /// Names of the pods, in the order of their dependencies.
 pub const POD_NAMES: [&str; 4] = [etcd::NAME, apiserver::NAME, controller_manager::NAME, scheduler::NAME];
 
+/// The port on which each of [`POD_NAMES`] answers its probes.
+pub const POD_PORTS: [u16; 4] = [etcd::METRICS_PORT, super::API_PORT, controller_manager::PORT, scheduler::PORT];
+
 /// Renders the manifests that boot writes: etcd and the API server. Next to an etcd learner, which has no vote
 /// yet, there is no API server. When the learner becomes a voter, the agent renders these manifests again.
 pub fn render_boot_manifests(context: &RenderContext<'_>) -> Vec<RenderedFile> {
@@ -49,6 +52,7 @@ fn render_manifest(context: &RenderContext<'_>, pod: &StaticPod) -> RenderedFile
 /// Lists the files that a pod reads only when it starts. After a renewal of one of them the pod has to restart.
 pub fn list_startup_files(name: &str) -> &'static [&'static str] {
     match name {
+        etcd::NAME => etcd::STARTUP_FILES,
         apiserver::NAME => apiserver::STARTUP_FILES,
         controller_manager::NAME => controller_manager::STARTUP_FILES,
         scheduler::NAME => scheduler::STARTUP_FILES,
@@ -105,9 +109,6 @@ impl Mount {
     }
 }
 
-const RELEASE_MOUNT: Mount =
-    Mount { name: "kubeboot-slot", path: paths::RELEASE_MOUNT, host_path_type: "Directory", writable: false };
-
 /// How long a component may take to start before the kubelet restarts it, in seconds. There is a probe every two
 /// seconds.
 const STARTUP_TIMEOUT_SECONDS: u32 = 600;
@@ -121,13 +122,21 @@ fn list_leader_election_flags() -> [(&'static str, String); 3] {
 }
 
 impl StaticPod {
+    fn locate_release(&self, context: &RenderContext<'_>) -> &'static str {
+        match self.name {
+            etcd::NAME if context.keeps_previous_etcd => paths::KUBELET_RELEASE_MOUNT,
+            _ => paths::RELEASE_MOUNT,
+        }
+    }
+
     fn manifest(&self, context: &RenderContext<'_>) -> Value {
         let mut annotations: serde_json::Map<String, Value> =
             self.annotations.iter().map(|(key, value)| ((*key).to_owned(), json!(value))).collect();
         if let Some(digest) = context.startup_file_digests.get(self.name) {
             annotations.insert("kubeboot.local/inputs".to_owned(), json!(digest));
         }
-        let mounts: Vec<&Mount> = self.mounts.iter().chain([&RELEASE_MOUNT]).collect();
+        let release = Mount::directory("kubeboot-slot", self.locate_release(context));
+        let mounts: Vec<&Mount> = self.mounts.iter().chain([&release]).collect();
         let spec = json!({
             "containers": [self.container(context, &mounts)],
             "hostNetwork": true,
@@ -157,7 +166,7 @@ impl StaticPod {
         let emulated = context.emulated_version.filter(|_| self.name != etcd::NAME);
         flags.extend(emulated.map(|version| ("emulated-version", version.format_minor())));
         flags.sort();
-        let program = [format!("{}/bin/{}", paths::RELEASE_MOUNT, self.name)];
+        let program = [format!("{}/bin/{}", self.locate_release(context), self.name)];
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         let mut requests = json!({"cpu": self.cpu_request});
         if let Some(memory) = self.memory_request {

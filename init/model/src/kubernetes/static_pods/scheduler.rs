@@ -3,6 +3,7 @@
 use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_leader_election_flags};
 
 pub(super) const NAME: &str = "kube-scheduler";
+pub(super) const PORT: u16 = 10259;
 
 const KUBECONFIG: &str = "/etc/kubernetes/scheduler.conf";
 
@@ -27,7 +28,7 @@ pub(super) fn build_pod() -> StaticPod {
         ],
         cpu_request: "50m",
         memory_request: None,
-        port: 10259,
+        port: PORT,
         probes: Probes {
             host: "127.0.0.1".to_owned(),
             scheme: "HTTPS",

@@ -14,6 +14,10 @@ use crate::enrolment::transcript::HINT_LENGTH;
 /// The first version of the protocol with statements. A worker gets one with its grant and presents it to admins.
 pub const FIRST_VERSION_WITH_STATEMENTS: u8 = 2;
 
+/// The first version of the protocol in which a returning worker presents its statement, and a joining machine can be
+/// told that the pod CIDR is full.
+pub const FIRST_VERSION_WITH_RETURNS: u8 = 3;
+
 /// A range of protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProtocolVersions {
@@ -25,7 +29,7 @@ pub struct ProtocolVersions {
 
 impl ProtocolVersions {
     /// The versions that this release supports.
-    pub const SUPPORTED: ProtocolVersions = ProtocolVersions { oldest: 1, newest: FIRST_VERSION_WITH_STATEMENTS };
+    pub const SUPPORTED: ProtocolVersions = ProtocolVersions { oldest: 1, newest: FIRST_VERSION_WITH_RETURNS };
     /// The versions that a worker supports as a server. An older client does not know the worker's proof.
     pub const SUPPORTED_BY_WORKERS: ProtocolVersions =
         ProtocolVersions { oldest: FIRST_VERSION_WITH_STATEMENTS, newest: FIRST_VERSION_WITH_STATEMENTS };

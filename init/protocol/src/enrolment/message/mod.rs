@@ -10,14 +10,13 @@ mod request;
 
 pub use grant::Grant;
 pub use hello::{
-    ClusterIdentity, ConnectionPurpose, FIRST_VERSION_WITH_STATEMENTS, Hello, ProtocolVersions, ServerProof,
-    WorkerProof,
+    ClusterIdentity, ConnectionPurpose, FIRST_VERSION_WITH_RETURNS, FIRST_VERSION_WITH_STATEMENTS, Hello,
+    ProtocolVersions, ServerProof, WorkerProof,
 };
 use model::certificates::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder};
 use model::facts::MAX_NODE_NAME_LENGTH;
 use model::release::ReleaseVersion;
-use model::token::SECRET_LENGTH;
 pub use rejection::Rejection;
 pub use request::{AdminProof, EnrolmentRequest, TokenProof};
 use zeroize::Zeroizing;
@@ -66,7 +65,7 @@ pub mod max_length {
 
     use crate::enrolment::message::{
         HEADER_LENGTH, HINT_LENGTH, MAX_ADDRESS_LENGTH, MAX_NODE_NAME_LENGTH, MAX_SIGNING_REQUEST_LENGTH,
-        MAX_SSH_FIELD_LENGTH, NodeStatement, SECRET_LENGTH,
+        MAX_SSH_FIELD_LENGTH, NodeStatement,
     };
 
     /// [`crate::enrolment::message::Hello`]
@@ -82,8 +81,8 @@ pub mod max_length {
         + 16
         + KEY_LENGTH
         + 4 * (2 + MAX_SIGNING_REQUEST_LENGTH)
-        + (1 + SECRET_LENGTH)
-        + SIGNATURE_LENGTH
+        // A statement is longer than a token's id and signature.
+        + (1 + NodeStatement::MAX_LENGTH)
         + SIGNATURE_LENGTH;
     /// [`crate::enrolment::message::AdminProof`]
     pub const ADMIN_PROOF: usize = HEADER_LENGTH + 2 * (2 + MAX_SSH_FIELD_LENGTH);

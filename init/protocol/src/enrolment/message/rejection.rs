@@ -38,6 +38,11 @@ pub enum Rejection {
     },
     /// The server can't answer now. A later attempt may succeed.
     Busy,
+    /// Every block of the pod CIDR belongs to a node.
+    PodCidrFull {
+        /// The number of blocks.
+        capacity: u64,
+    },
 }
 
 impl Rejection {
@@ -55,6 +60,7 @@ impl Rejection {
             Rejection::ClockSkew => 10,
             Rejection::VersionSkew { .. } => 11,
             Rejection::Busy => 12,
+            Rejection::PodCidrFull { .. } => 13,
         });
         match self {
             Rejection::UnsupportedVersion(versions) => versions.write(to),
@@ -62,6 +68,7 @@ impl Rejection {
                 write_release(*oldest_api_server, to);
                 write_release(*newest_api_server, to);
             }
+            Rejection::PodCidrFull { capacity } => to.u64(*capacity),
             _ => {}
         }
     }
@@ -83,6 +90,7 @@ impl Rejection {
                 newest_api_server: read_release(from)?,
             },
             12 => Rejection::Busy,
+            13 => Rejection::PodCidrFull { capacity: from.u64("capacity")? },
             value => return Err(DecodeError::UnknownValue { field: "rejection", value }),
         })
     }

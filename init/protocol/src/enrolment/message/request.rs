@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use model::certificates::UnixSeconds;
+use model::certificates::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, KEY_LENGTH, SIGNATURE_LENGTH};
 use model::facts::MAX_NODE_NAME_LENGTH;
 use model::release::ReleaseVersion;
@@ -34,6 +35,8 @@ pub struct EnrolmentRequest {
     pub node_signature: [u8; SIGNATURE_LENGTH],
     /// The proof of the join token. A rejoining node has none.
     pub token: Option<TokenProof>,
+    /// The cluster's statement about a rejoining worker. It stands in for a record that a restore has lost.
+    pub statement: Option<NodeStatement>,
 }
 
 /// Proves that the machine has a join token.
@@ -71,12 +74,17 @@ impl EnrolmentRequest {
         for request in &self.certificate_requests {
             to.bytes("certificate request", MAX_SIGNING_REQUEST_LENGTH, request)?;
         }
-        match &self.token {
-            None => to.byte(0),
-            Some(token) => {
+        match (&self.token, &self.statement) {
+            (None, None) => to.byte(0),
+            (Some(token), None) => {
                 to.byte(1);
                 to.array(&token.id);
             }
+            (None, Some(statement)) => {
+                to.byte(2);
+                statement.write(to)?;
+            }
+            (Some(_), Some(_)) => return Err(DecodeError::InvalidForm("token")),
         }
         to.array(&self.node_signature);
         if let Some(token) = &self.token {
@@ -95,9 +103,10 @@ impl EnrolmentRequest {
         for request in &mut certificate_requests {
             *request = from.bytes("certificate request", MAX_SIGNING_REQUEST_LENGTH)?.to_vec();
         }
-        let id = match from.byte("token")? {
-            0 => None,
-            1 => Some(from.array("token id")?),
+        let (id, statement) = match from.byte("token")? {
+            0 => (None, None),
+            1 => (Some(from.array("token id")?), None),
+            2 => (None, Some(NodeStatement::read(from)?)),
             value => return Err(DecodeError::UnknownValue { field: "token", value }),
         };
         let node_signature = from.array("node signature")?;
@@ -105,7 +114,17 @@ impl EnrolmentRequest {
             None => None,
             Some(id) => Some(TokenProof { id, signature: from.array("token signature")? }),
         };
-        Ok(EnrolmentRequest { time, name, address, release, node_key, certificate_requests, node_signature, token })
+        Ok(EnrolmentRequest {
+            time,
+            name,
+            address,
+            release,
+            node_key,
+            certificate_requests,
+            node_signature,
+            token,
+            statement,
+        })
     }
 }
 

@@ -330,6 +330,7 @@ pub struct Attempt<'a> {
     pub exporters: (Exporter, Exporter),
     pub versions: (ProtocolVersions, ProtocolVersions),
     pub nonce: [u8; 32],
+    pub statement: Option<NodeStatement>,
     pub interceptor: Interceptor<'a>,
 }
 
@@ -343,7 +344,16 @@ impl<'a> Attempt<'a> {
     ) -> Self {
         let (exporters, versions) =
             ((bytes("tls"), bytes("tls")), (ProtocolVersions::SUPPORTED, ProtocolVersions::SUPPORTED));
-        Attempt { machine, credential, node_key, exporters, versions, nonce: bytes("client"), interceptor }
+        Attempt {
+            machine,
+            credential,
+            node_key,
+            exporters,
+            versions,
+            nonce: bytes("client"),
+            statement: None,
+            interceptor,
+        }
     }
 
     pub fn run(self, world: &mut World) -> AttemptResult {
@@ -360,6 +370,7 @@ impl<'a> Attempt<'a> {
             client_exporter,
             self.nonce,
         );
+        client.set_statement(self.statement);
         let outcome = Err(HandshakeError::ConnectionClosed { server_verified: false });
         let mut result = AttemptResult { outcome, log: Vec::new(), sent: Vec::new() };
         let mut request = hello;

@@ -195,6 +195,7 @@ fn sample_request() -> EnrolmentRequest {
         certificate_requests: [const { Vec::new() }; 4],
         node_signature: [0; 64],
         token: None,
+        statement: None,
     }
 }
 
@@ -335,7 +336,7 @@ fn unusable_and_taken_addresses_are_rejected() {
 }
 
 #[test]
-fn worker_may_change_its_address_control_plane_may_not() {
+fn node_may_change_its_address() {
     for role in [NodeRole::Worker, NodeRole::ControlPlane] {
         let decision = decide_with(role, |_, request, facts| {
             let mut node = node("w-1", role, 21);
@@ -344,10 +345,7 @@ fn worker_may_change_its_address_control_plane_may_not() {
             node.address = [192, 0, 2, 21].into();
             facts.node_with_key = Some(node);
         });
-        match role {
-            NodeRole::Worker => assert_eq!(decision.unwrap().node.address, std::net::IpAddr::from([192, 0, 2, 99])),
-            NodeRole::ControlPlane => assert!(matches!(decision, Err(RejectionReason::ControlPlaneMoved { .. }))),
-        }
+        assert_eq!(decision.unwrap().node.address, std::net::IpAddr::from([192, 0, 2, 99]));
     }
 }
 

@@ -49,6 +49,36 @@ fn removed_node_cannot_rejoin_by_key_or_token() {
     assert!(join(&mut world, "w-1", 23, token).outcome.is_ok());
 }
 
+#[test]
+fn only_its_own_valid_statement_brings_a_worker_back_after_a_restore() {
+    let mut world = World::new();
+    let token = world.seed.join_token(NodeRole::Worker);
+    let [own, other] = [("w-1", 21), ("w-2", 22)]
+        .map(|(name, number)| join(&mut world, name, number, token.clone()).outcome.unwrap().grant.statement.unwrap());
+    world.nodes.retain(|node| !node.name.starts_with("w-"));
+    let present = |world: &mut World, statement: &NodeStatement, newest| {
+        let (credential, mut interceptor) = (Credential::NodeKey(world.cluster_record()), deliver_unchanged);
+        let mut attempt = Attempt::new(machine("w-1", 21), credential, key(21), &mut interceptor);
+        (attempt.statement, attempt.versions.1.newest) = (Some(statement.clone()), newest);
+        attempt.run(world).log.remove(0).outcome
+    };
+    let id = world.server_context(bytes("tls")).cluster.id;
+    let issue = |role, time| NodeStatement::issue(&id, &node("w-1", role, 21), time, &world.identity());
+    let (expired, of_control_plane) = (issue(NodeRole::Worker, NOW - 200 * HOUR), issue(NodeRole::ControlPlane, NOW));
+    let forged = NodeStatement { name: own.name.clone(), node_key: own.node_key, ..other.clone() };
+    for (statement, version) in [(&other, 3), (&forged, 3), (&expired, 3), (&of_control_plane, 3), (&own, 2)] {
+        assert_eq!(present(&mut world, statement, version), HandshakeOutcome::Rejected(RejectionReason::UnknownNode));
+    }
+    world.removed_keys.push(own.node_key);
+    assert_eq!(present(&mut world, &own, 3), HandshakeOutcome::Rejected(RejectionReason::KeyRemoved));
+    world.removed_keys.clear();
+    world.nodes.push(node("w-1", NodeRole::Worker, 23));
+    assert!(matches!(present(&mut world, &own, 3), HandshakeOutcome::Rejected(RejectionReason::NameTaken { .. })));
+    world.nodes.pop();
+    assert_eq!(present(&mut world, &own, 3), HandshakeOutcome::Admitted);
+    assert_eq!(world.nodes.last(), Some(&node("w-1", NodeRole::Worker, 21)));
+}
+
 /// A machine that lost its grant on the way asks again, and its token loses only one use.
 #[test]
 fn interrupted_join_is_repeated_without_a_second_token_use() {

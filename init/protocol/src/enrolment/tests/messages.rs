@@ -146,6 +146,7 @@ fn any_request(size: usize) -> impl Strategy<Value = Vec<u8>> {
                 node_key,
                 certificate_requests,
                 node_signature,
+                statement: token.is_none().then(build_largest_statement).filter(|_| time % 2 == 0),
                 token,
             };
             encode_and_check(&Message::Request(request))
@@ -294,7 +295,8 @@ fn build_largest_request() -> EnrolmentRequest {
         node_key: bytes("node"),
         certificate_requests: [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0; 1024]),
         node_signature: [0; 64],
-        token: Some(TokenProof { id: [0; 16], signature: [0; 64] }),
+        token: None,
+        statement: Some(build_largest_statement()),
     }
 }
 

@@ -34,6 +34,7 @@ fn all_rejections() -> Vec<Rejection> {
         Rejection::ClockSkew,
         Rejection::VersionSkew { oldest_api_server, newest_api_server },
         Rejection::Busy,
+        Rejection::PodCidrFull { capacity: 256 },
     ]
 }
 
@@ -116,6 +117,7 @@ fn only_a_rejection_by_the_verified_cluster_is_final() {
             | Rejection::ClockSkew
             | Rejection::NameTaken
             | Rejection::InvalidAddress
+            | Rejection::PodCidrFull { .. }
             | Rejection::VersionSkew { .. } => false,
             Rejection::OtherCluster | Rejection::UnsupportedVersion(_) | Rejection::InvalidRequest => true,
             Rejection::NotAccepted | Rejection::WindowClosed | Rejection::OtherNode | Rejection::Removed => true,
@@ -162,7 +164,7 @@ fn all_reasons() -> Vec<RejectionReason> {
         RejectionReason::InvalidName(NameProblem::HyphenAtEdge),
         RejectionReason::InvalidAddress([127, 0, 0, 1].into()),
         RejectionReason::AddressTaken { address, node: "cp-1".into() },
-        RejectionReason::ControlPlaneMoved { from: address, to: [192, 0, 2, 11].into() },
+        RejectionReason::PodCidrFull { capacity: 256 },
         RejectionReason::ClockSkew { server_time: NOW, client_time: NOW - 3600 },
         RejectionReason::VersionSkew {
             role: NodeRole::Worker,

@@ -40,7 +40,7 @@ fn build_admission((name, number, address): TestMachine) -> Admission {
         public_key: key(number).public_key(),
         address: [192, 0, 2, address].into(),
     };
-    Admission { node, consumed_token: Some(build_token_record(None).id()) }
+    Admission { node, consumed_token: Some(build_token_record(None).id()), is_new: true }
 }
 
 /// One attempt to record an admission, with its next API request or its outcome.
@@ -256,7 +256,7 @@ fn missing_or_damaged_token_admits_nobody() {
 
 /// Returns the object that an interrupted attempt left an hour ago.
 fn build_pending_node(machine: TestMachine) -> NodeObject {
-    let Admission { node: record, consumed_token: token_id } = build_admission(machine);
+    let Admission { node: record, consumed_token: token_id, .. } = build_admission(machine);
     NodeObject { record, enrolled: false, token_id, admitted_at: NOW - HOUR, resource_version: None }
 }
 

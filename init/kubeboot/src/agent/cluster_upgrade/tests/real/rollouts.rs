@@ -173,6 +173,29 @@ fn no_nodes_are_listed_while_the_only_holder_works() {
     assert_eq!(cluster.advance(), ["worker-001"]);
 }
 
+#[test]
+#[ignore = "needs etcd and kube-apiserver"]
+fn cost_of_one_lease_does_not_grow_with_the_cluster() {
+    let [small, large] = [110, 330].map(|workers| {
+        let mut cluster = TestCluster::start(2, workers);
+        cluster.start_rollout(build_release(2));
+        for name in ["cp-0", "cp-1", "worker-000"] {
+            upgrade_next(&mut cluster, &[name.to_owned()]);
+        }
+        // Neither control plane has seen this.
+        cluster.switch_off("worker-005");
+        let before = cluster.read_metrics();
+        for name in name_workers(1..12).into_iter().filter(|name| name != "worker-005") {
+            upgrade_next(&mut cluster, &[name]);
+        }
+        let after = cluster.read_metrics();
+        ["apiserver_request_total", "apiserver_response_sizes_sum"]
+            .map(|name| after.count_since(&before, name, &[("resource", "nodes")]) / 10.0)
+    });
+    println!("report: requests for Nodes per lease, and their bytes: {small:?} with 110 workers, {large:?} with 330");
+    assert!(large[0] < small[0] * 1.25 && large[1] < small[1] * 1.25);
+}
+
 /// Grants the next leases as a release that knows no labels, and keeps the metadata as it is.
 fn grant_without_labels(cluster: &TestCluster) {
     let mut object = cluster.read_object();

@@ -1,0 +1,92 @@
+//! Sends a backup to the admin's storage when [`model::etcd::backup_schedule`] says that one is due.
+
+use std::sync::Arc;
+
+use model::certificates::UnixSeconds;
+use model::etcd::backup_schedule::{BackupSchedule, BackupStatus, SECRET_PATH, STATUS_PATH};
+use protocol::admin::key_line::collect_settings_keys;
+use protocol::admin::maintenance::is_recipient;
+use protocol::admin::objects::list_admins;
+use tracing::{info, warn};
+
+use crate::admin::maintenance::{describe_versions, list_recipients};
+use crate::admin::store::AccountStore;
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
+use crate::etcd::backup::stream_backup;
+use crate::etcd::bucket::Bucket;
+use crate::node::ThisNode;
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+
+pub fn back_up_if_due(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    client: &Arc<RenewableApiClient>,
+) -> Result<(), HostError> {
+    let (api, now) = (client.api(), clock::unix_seconds());
+    let Some(secret) = api.get_optional(SECRET_PATH)? else { return Ok(()) };
+    let schedule = BackupSchedule::parse(&secret, is_recipient).map_err(HostError::unexpected)?;
+    let (status, version) = (read_status(&api)?, secret["metadata"]["resourceVersion"].as_str().unwrap_or_default());
+    if !status.is_due(&schedule, version, now) {
+        return Ok(());
+    }
+    let claim = BackupStatus { settings_version: version.to_owned(), last_attempt: now, ..status };
+    let Some(mut status) = write_status(&api, &claim)? else { return Ok(()) };
+    let (cluster, name) = (&this_node.cluster.id, schedule.name_backup(&this_node.cluster.id, now));
+    let result = Bucket::new(root, &this_node.settings, &schedule).and_then(|bucket| {
+        upload_backup(root, this_node, client, &schedule, (&bucket, &name)).context("no backup was stored")?;
+        info!("stored the backup {name}");
+        (status.last_success, status.last_backup) = (now, name.clone());
+        // A key that may only write is enough if nothing is deleted.
+        let names = schedule.keep.map(|_| bucket.list(&schedule.format_name_prefix(cluster))).transpose();
+        let outdated = schedule.select_outdated(cluster, names.context("old backups stay")?.unwrap_or_default(), &name);
+        outdated.iter().try_for_each(|name| bucket.delete(name)).context("old backups stay")
+    });
+    let problem = result.context(&schedule.endpoint).err().inspect(|error| warn!("{error}"));
+    status.problem = problem.map(|error| error.to_string()).unwrap_or_default();
+    Ok(write_status(&client.api(), &status).map(drop)?)
+}
+
+fn upload_backup(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    client: &Arc<RenewableApiClient>,
+    schedule: &BackupSchedule,
+    (bucket, name): (&Bucket, &str),
+) -> Result<(), HostError> {
+    let recorded = AccountStore::new(client.clone()).list_admins()?;
+    let admins = list_admins(&collect_settings_keys(&this_node.settings), &recorded);
+    let recipients = list_recipients(&Vec::from_iter(admins.into_iter().map(|(line, _)| line)), &schedule.recipients);
+    if recipients.is_empty() {
+        return Err(HostError::unexpected("no admin has an ssh-ed25519 or ssh-rsa key, and there are no recipients"));
+    }
+    let versions = describe_versions(root, this_node)?;
+    bucket.upload(name, |write| stream_backup(root, this_node, &versions, &recipients, write))
+}
+
+fn read_status(api: &ApiClient) -> Result<BackupStatus, ApiError> {
+    Ok(BackupStatus::from_config_map(&api.get_optional(STATUS_PATH)?.unwrap_or_default()))
+}
+
+/// Returns none if another control plane has changed the status since it was read.
+fn write_status(api: &ApiClient, status: &BackupStatus) -> Result<Option<BackupStatus>, ApiError> {
+    let written = match status.resource_version {
+        Some(_) => api.put(STATUS_PATH, &status.to_config_map()),
+        None => api.post(CONFIG_MAPS_PATH, &status.to_config_map()),
+    };
+    match written {
+        Err(error) if error.status() == Some(409) => Ok(None),
+        written => Ok(Some(BackupStatus::from_config_map(&written?))),
+    }
+}
+
+/// Returns none if no backups are scheduled, or if that can't be found out.
+pub fn check_backups(root: &SystemRoot, this_node: &ThisNode, now: UnixSeconds) -> Option<Result<String, String>> {
+    let api = this_node.api_client(root).ok()?;
+    Some(match BackupSchedule::parse(&api.get_optional(SECRET_PATH).ok()??, is_recipient) {
+        Ok(schedule) => read_status(&api).ok()?.check(&schedule, now),
+        Err(error) => Err(format!("{error}. Fix: correct that Secret")),
+    })
+}

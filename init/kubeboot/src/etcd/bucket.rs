@@ -1,0 +1,125 @@
+//! Stores, lists and deletes backups in S3-compatible storage.
+
+use std::time::Duration;
+
+use model::etcd::backup_schedule::BackupSchedule;
+use model::settings::Settings;
+use reqwest::blocking::{Client, RequestBuilder};
+use reqwest::header::ETAG;
+use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
+use rusty_s3::{Credentials, S3Action as _, UrlStyle};
+
+use crate::release::web_client::configure_client;
+use crate::sys::error::{Context, HostError};
+use crate::sys::http;
+use crate::sys::root::SystemRoot;
+
+/// S3 wants at least 5 MiB in each part but the last, and some servers want them all of one length.
+const PART_LENGTH: usize = 8 << 20;
+/// The limit of one request, and the lifetime of its signature.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_ANSWER_LENGTH: u64 = 4 << 20;
+/// A page has up to 1,000 names.
+const MAX_PAGES: usize = 100;
+
+pub struct Bucket {
+    client: Client,
+    bucket: rusty_s3::Bucket,
+    credentials: Credentials,
+}
+
+/// Takes the next bytes of an object.
+pub type WritePart<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), HostError>;
+
+impl Bucket {
+    pub fn new(root: &SystemRoot, settings: &Settings, schedule: &BackupSchedule) -> Result<Self, HostError> {
+        let endpoint =
+            format!("{}/", schedule.endpoint.trim_end_matches('/')).parse().map_err(HostError::unexpected)?;
+        let style = if schedule.is_virtual_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
+        let bucket = rusty_s3::Bucket::new(endpoint, style, schedule.bucket.clone(), schedule.region.clone());
+        let client = configure_client(root, settings)?.timeout(REQUEST_TIMEOUT).connect_timeout(CONNECT_TIMEOUT);
+        Ok(Bucket {
+            client: client.build().map_err(http::extract_cause)?,
+            bucket: bucket.map_err(HostError::unexpected)?,
+            credentials: Credentials::new(&schedule.access_key_id, schedule.secret_access_key.as_str()),
+        })
+    }
+
+    /// Stores what `produce` writes. The object appears only if all of it has arrived.
+    pub fn upload(
+        &self,
+        name: &str,
+        produce: impl FnOnce(WritePart) -> Result<(), HostError>,
+    ) -> Result<(), HostError> {
+        let (bucket, credentials) = (&self.bucket, Some(&self.credentials));
+        let url = bucket.create_multipart_upload(credentials, name).sign(REQUEST_TIMEOUT);
+        let created = CreateMultipartUpload::parse_response(&send(self.client.post(url).body(""))?.1);
+        let created = created.map_err(HostError::unexpected).context("expected an answer of S3")?;
+        self.upload_parts(name, created.upload_id(), produce).inspect_err(|_| {
+            // Otherwise the parts would take space for ever.
+            let url = bucket.abort_multipart_upload(credentials, name, created.upload_id()).sign(REQUEST_TIMEOUT);
+            let _ = send(self.client.delete(url));
+        })
+    }
+
+    fn upload_parts(
+        &self,
+        name: &str,
+        upload: &str,
+        produce: impl FnOnce(WritePart) -> Result<(), HostError>,
+    ) -> Result<(), HostError> {
+        let (bucket, credentials) = (&self.bucket, Some(&self.credentials));
+        let (mut pending, mut tags) = (Vec::new(), Vec::new());
+        let mut send_part = |part: Vec<u8>| -> Result<(), HostError> {
+            let number = u16::try_from(tags.len() + 1).map_err(HostError::unexpected)?;
+            let url = bucket.upload_part(credentials, name, number, upload).sign(REQUEST_TIMEOUT);
+            tags.push(send(self.client.put(url).body(part))?.0);
+            Ok(())
+        };
+        produce(&mut |bytes| {
+            pending.extend_from_slice(bytes);
+            while pending.len() > PART_LENGTH {
+                send_part(pending.drain(..PART_LENGTH).collect())?;
+            }
+            Ok(())
+        })?;
+        send_part(pending)?;
+        let completion = bucket.complete_multipart_upload(credentials, name, upload, tags.iter().map(String::as_str));
+        send(self.client.post(completion.sign(REQUEST_TIMEOUT)).body(completion.body())).map(drop)
+    }
+
+    /// Lists the names that begin with `prefix`.
+    pub fn list(&self, prefix: &str) -> Result<Vec<String>, HostError> {
+        let (mut names, mut request) = (Vec::new(), self.bucket.list_objects_v2(Some(&self.credentials)));
+        request.with_prefix(prefix);
+        for _ in 0..MAX_PAGES {
+            let page = ListObjectsV2::parse_response(&send(self.client.get(request.sign(REQUEST_TIMEOUT)))?.1);
+            let page = page.map_err(HostError::unexpected).context("expected a list of S3")?;
+            names.extend(page.contents.into_iter().map(|object| object.key));
+            let Some(token) = page.next_continuation_token.filter(|token| !token.is_empty()) else { break };
+            request.with_continuation_token(token);
+        }
+        Ok(names)
+    }
+
+    pub fn delete(&self, name: &str) -> Result<(), HostError> {
+        let url = self.bucket.delete_object(Some(&self.credentials), name).sign(REQUEST_TIMEOUT);
+        send(self.client.delete(url)).map(drop)
+    }
+}
+
+/// Returns the answer's ETag and its body. Of an error only the code is kept, because the rest may quote the signature.
+fn send(request: RequestBuilder) -> Result<(String, String), HostError> {
+    let (response, mut body) = (request.send().map_err(http::extract_cause)?, Vec::new());
+    let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).unwrap_or_default().to_owned();
+    let status = response.status();
+    http::read_body(response, MAX_ANSWER_LENGTH, &mut body)?;
+    let body = String::from_utf8_lossy(&body).into_owned();
+    // The completion of an upload can fail after the status 200 was sent.
+    match body.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")) {
+        Some((code, _)) => Err(HostError::unexpected(format!("the storage answers {status}: {code}"))),
+        None if status.is_success() => Ok((tag, body)),
+        None => Err(HostError::unexpected(format!("the storage answers {status}"))),
+    }
+}

@@ -1,0 +1,94 @@
+//! Ends and grants upgrade leases as [`model::cluster_upgrade::controller`] decides, with few reads of Nodes.
+//!
+//! Listing all Nodes for each lease would make a rollout's requests grow with the square of the cluster's size. So a
+//! control plane remembers its last list, and reads again only the nodes that a decision is about.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+
+use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::report::ClusterNode;
+use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
+
+use crate::api_client::ApiClient;
+use crate::api_client::paging::PAGE_LENGTH;
+use crate::sys::clock;
+use crate::sys::error::HostError;
+use crate::upgrade::cluster::store;
+
+/// The Nodes of up to this many holders are read one by one.
+const MAX_SINGLE_READS: usize = 10;
+/// How often the next holders may turn out to have changed, before all Nodes are listed.
+const MAX_CORRECTIONS: usize = 8;
+
+#[derive(Default)]
+pub struct LeaseController {
+    /// The Nodes as they were last read, by name.
+    nodes: BTreeMap<String, ClusterNode>,
+    /// The number of the rollout for which they were listed.
+    rollout: Option<u64>,
+    listed_count: usize,
+}
+
+impl LeaseController {
+    /// Takes the rollout as far as it can go. Returns how many Nodes it has listed for that.
+    pub fn advance(&mut self, api: &ApiClient) -> Result<u32, HostError> {
+        let object = store::read_object(api)?;
+        let leases = &object.state.leases;
+        if leases.len() <= MAX_SINGLE_READS && object.has_current_labels() {
+            self.read_again(api, &leases.keys().cloned().collect())?;
+            let holders: Vec<_> = leases.keys().filter_map(|name| self.nodes.get(name).cloned()).collect();
+            if only_waits_for_holders(&object, &holders) {
+                return Ok(0);
+            }
+        }
+        self.listed_count = 0;
+        let this = RefCell::new(&mut *self);
+        let advance = |object: &mut UpgradeObject, nodes: &[ClusterNode]| {
+            advance_rollout(object, nodes, clock::unix_seconds());
+            Ok::<_, Infallible>(())
+        };
+        let Ok(()) = store::update_object_with(api, |object| this.borrow_mut().read_nodes(api, object), advance)?;
+        Ok(self.listed_count.try_into().unwrap_or(u32::MAX))
+    }
+
+    fn read_nodes(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<Vec<ClusterNode>, HostError> {
+        let rollout = object.state.rollout.as_ref().map(|rollout| rollout.number);
+        let has_few_leases = object.parse_config().is_ok_and(|config| config.max_unavailable <= MAX_SINGLE_READS);
+        let may_remember = rollout == self.rollout && has_few_leases && self.nodes.len() > PAGE_LENGTH;
+        if !may_remember || !self.read_next_holders(api, object)? {
+            self.nodes = store::list_nodes(api, "")?.into_iter().map(|node| (node.name.clone(), node)).collect();
+            self.rollout = rollout;
+            self.listed_count += self.nodes.len();
+        }
+        Ok(self.nodes.values().cloned().collect())
+    }
+
+    /// Reads the control planes, the holders, and the nodes that would get a lease. Returns false if there would be no
+    /// lease: only a whole list shows that a phase has ended, or that a node has come back.
+    fn read_next_holders(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<bool, HostError> {
+        self.nodes.retain(|_, node| !node.is_control_plane);
+        self.nodes.extend(store::list_nodes(api, CONTROL_PLANE_LABEL)?.into_iter().map(|it| (it.name.clone(), it)));
+        let (mut fresh, mut next) = (BTreeSet::new(), object.state.leases.keys().cloned().collect());
+        for _ in 0..MAX_CORRECTIONS {
+            self.read_again(api, &next)?;
+            fresh.append(&mut next);
+            let mut preview = object.clone();
+            advance_rollout(&mut preview, &Vec::from_iter(self.nodes.values().cloned()), clock::unix_seconds());
+            next.extend(preview.state.leases.keys().filter(|name| !fresh.contains(*name)).cloned());
+            if next.is_empty() {
+                return Ok(!preview.state.leases.is_empty());
+            }
+        }
+        Ok(false)
+    }
+
+    fn read_again(&mut self, api: &ApiClient, names: &BTreeSet<String>) -> Result<(), HostError> {
+        let nodes = store::read_nodes(api, names.iter())?;
+        self.nodes.retain(|name, _| !names.contains(name));
+        self.nodes.extend(nodes.into_iter().map(|node| (node.name.clone(), node)));
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! The check of a trial that has a pod scheduled onto this node, and reads its log through the API server and the
+//! kubelet ([`model::upgrade::scheduled_pod`]).
+
+use model::node_removal::Pod;
+use model::upgrade::scheduled_pod::{DAEMON_SET_PATH, NODE_LABEL, PODS_PATH};
+use serde_json::{Value, json};
+
+use crate::api_client::{ApiClient, ApiError};
+
+#[derive(Default)]
+pub enum ScheduledPod {
+    #[default]
+    NotRequested,
+    /// Has the pods from before the request, which don't count.
+    Requested(Vec<Pod>),
+    Passed(String),
+}
+
+impl ScheduledPod {
+    /// Takes the next step. Returns none if no control plane offers the DaemonSet.
+    pub fn run_check(&mut self, api: &ApiClient, node: &str) -> Option<Result<String, String>> {
+        if matches!(self, Self::NotRequested)
+            && api.get(DAEMON_SET_PATH).is_err_and(|error| matches!(error.status(), Some(403 | 404)))
+        {
+            return None;
+        }
+        Some(self.advance(api, node).unwrap_or_else(|error| Err(error.to_string())))
+    }
+
+    fn advance(&mut self, api: &ApiClient, node: &str) -> Result<Result<String, String>, ApiError> {
+        if let Self::Passed(observed) = self {
+            return Ok(Ok(observed.clone()));
+        }
+        let list = api.get(&format!("{PODS_PATH}?fieldSelector=spec.nodeName%3D{node}"))?;
+        let mut pods = list["items"].as_array().into_iter().flatten().filter_map(Pod::from_json);
+        let Self::Requested(earlier) = self else {
+            let earlier: Vec<_> = pods.collect();
+            earlier.iter().try_for_each(|pod| api.delete(&format!("{PODS_PATH}/{}", pod.name)).map(drop))?;
+            set_label(api, node, "".into())?;
+            *self = Self::Requested(earlier);
+            return Ok(Err("the pod was just requested".to_owned()));
+        };
+        let Some(Pod { name, .. }) = pods.find(|pod| !earlier.contains(pod)) else {
+            // The agent removes a label that it takes for a leftover.
+            set_label(api, node, "".into())?;
+            return Ok(Err("controller-manager and scheduler have put no pod of kubeboot-trial here".to_owned()));
+        };
+        match api.get_text(&format!("{PODS_PATH}/{name}/log"))? {
+            // The program prints nothing. A kubelet that can't read the file sends its error in place of the log.
+            (200, log) if log.is_empty() => set_label(api, node, Value::Null)?,
+            (status, body) => {
+                let message = body.parse::<Value>().ok().and_then(|it| it["message"].as_str().map(str::to_owned));
+                let message = model::cluster_upgrade::limit_text(message.as_ref().unwrap_or(&body));
+                return Ok(Err(format!("the log of {name} is answered with {status}: {message}")));
+            }
+        }
+        let observed = format!("{name} was scheduled, and its log was read");
+        *self = Self::Passed(observed.clone());
+        Ok(Ok(observed))
+    }
+}
+
+fn set_label(api: &ApiClient, node: &str, value: Value) -> Result<(), ApiError> {
+    api.merge_patch(&format!("/api/v1/nodes/{node}"), &json!({"metadata": {"labels": {NODE_LABEL: value}}})).map(drop)
+}

@@ -1,0 +1,260 @@
+//! Backups that go to S3-compatible storage on a schedule. A Secret has the admin's settings, and a ConfigMap says what
+//! was last done. A control plane claims a backup by compare-and-swap on that ConfigMap, so none is special.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::certificates::{DAY, UnixSeconds};
+use crate::cluster_records::objects::{ConfigMapData, NAMESPACE, format_time};
+use crate::cluster_upgrade::limit_text;
+use crate::settings::{is_url, parse_seconds};
+
+pub const SECRET_PATH: &str = "/api/v1/namespaces/kubeboot-system/secrets/backup";
+pub const STATUS_PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/backup-status";
+/// The seconds after which an attempt that has failed, or whose machine has died, is repeated.
+const RETRY_TIME: u64 = 3600;
+const SUFFIX: &str = ".tar.age";
+
+/// Each key of the Secret, and the values that it takes.
+const KEYS: [(&str, &str); 10] = [
+    ("endpoint", "an http(s) URL without a password or a query"),
+    ("bucket", "the name of a bucket"),
+    ("access-key-id", "a text"),
+    ("secret-access-key", "a text"),
+    ("region", "a text"),
+    ("addressing", "path or virtual-host"),
+    ("prefix", "a folder in the bucket"),
+    ("interval", "a time of 1h to 365d"),
+    ("keep", "a number of 1 to 1000, or all"),
+    ("recipients", "public keys of age or ssh, one per line"),
+];
+
+/// The admin's settings. They hold a secret, so there is no `Debug`.
+pub struct BackupSchedule {
+    pub endpoint: String,
+    pub bucket: String,
+    pub access_key_id: String,
+    pub secret_access_key: Zeroizing<String>,
+    pub region: String,
+    /// Whether the bucket is a part of the host's name instead of the path.
+    pub is_virtual_host: bool,
+    /// Empty, or with a slash at its end.
+    prefix: String,
+    /// In seconds.
+    interval: u64,
+    /// How many backups stay. None leaves that to the bucket's own rules.
+    pub keep: Option<usize>,
+    /// The keys that can open a backup, beside those of the admins.
+    pub recipients: Vec<String>,
+}
+
+/// No value is repeated, because it may be the secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("the Secret {NAMESPACE}/backup has the unknown key {0:?}. Expected {keys}", keys = KEYS.map(|(key, _)| key).join(", "))]
+    UnknownKey(String),
+    #[error("the key {key} of the Secret {NAMESPACE}/backup is missing or invalid. Expected {expected}")]
+    InvalidValue { key: &'static str, expected: &'static str },
+}
+
+/// The decoded keys of a Secret.
+struct SecretData(BTreeMap<String, Zeroizing<Vec<u8>>>);
+
+impl SecretData {
+    fn read<T>(&self, key: &str, default: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T, ScheduleError> {
+        let text = self.0.get(key).map_or(Ok(default), |bytes| std::str::from_utf8(bytes));
+        let (key, expected) = KEYS.into_iter().find(|(known, _)| *known == key).unwrap_or_default();
+        text.ok().and_then(|text| parse(text.trim())).ok_or(ScheduleError::InvalidValue { key, expected })
+    }
+}
+
+impl BackupSchedule {
+    /// `is_recipient` says whether age can encrypt for a key.
+    pub fn parse(secret: &Value, is_recipient: impl Fn(&str) -> bool) -> Result<Self, ScheduleError> {
+        let decode = |text: &Value| base64::engine::general_purpose::STANDARD.decode(text.as_str()?).ok();
+        let entries = secret["data"].as_object().into_iter().flatten();
+        let data = SecretData(entries.map(|(key, it)| (key.clone(), decode(it).unwrap_or_default().into())).collect());
+        if let Some(key) = data.0.keys().find(|key| !KEYS.iter().any(|(known, _)| known == key)) {
+            return Err(ScheduleError::UnknownKey(key.clone()));
+        }
+        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let is_name = |it: &str| it.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        Ok(BackupSchedule {
+            endpoint: data.read("endpoint", "", |it| text(it).filter(|_| is_url(it) && !it.contains(['@', '?'])))?,
+            bucket: data.read("bucket", "", |it| text(it).filter(|_| is_name(it)))?,
+            access_key_id: data.read("access-key-id", "", text)?,
+            secret_access_key: data.read("secret-access-key", "", text)?.into(),
+            region: data.read("region", "us-east-1", text)?,
+            is_virtual_host: data.read("addressing", "path", |it| match it {
+                "path" => Some(false),
+                other => (other == "virtual-host").then_some(true),
+            })?,
+            prefix: data.read("prefix", "", |it| {
+                let folders: Vec<_> = it.split('/').filter(|name| !name.is_empty()).collect();
+                let is_plain = !folders.iter().any(|name| matches!(*name, "." | ".."));
+                is_plain.then(|| folders.iter().flat_map(|name| [name, "/"]).collect())
+            })?,
+            interval: data
+                .read("interval", "24h", |it| parse_seconds(it).filter(|it| (3600..=365 * DAY).contains(it)))?,
+            keep: data.read("keep", "14", |it| match it {
+                "all" => Some(None),
+                count => count.parse().ok().filter(|count| (1..=1000).contains(count)).map(Some),
+            })?,
+            recipients: data.read("recipients", "", |it| {
+                let keys = it.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+                keys.map(|key| is_recipient(key).then(|| key.to_owned())).collect()
+            })?,
+        })
+    }
+
+    /// Returns the beginning of the names of this cluster's backups. Several clusters can share a folder.
+    pub fn format_name_prefix(&self, cluster_id: &str) -> String {
+        format!("{}{cluster_id}-", self.prefix)
+    }
+
+    pub fn name_backup(&self, cluster_id: &str, now: UnixSeconds) -> String {
+        format!("{}{}{SUFFIX}", self.format_name_prefix(cluster_id), format_time(now).replace([':', '-'], ""))
+    }
+
+    /// Selects the oldest backups beyond those that stay. `newest` always stays, and so do those that a wrong clock has
+    /// named for a later time: they must not displace real ones.
+    pub fn select_outdated(&self, cluster_id: &str, mut names: Vec<String>, newest: &str) -> Vec<String> {
+        let prefix = self.format_name_prefix(cluster_id);
+        let is_backup = |name: &str| name.starts_with(&prefix) && name.ends_with(SUFFIX) && name.len() == newest.len();
+        names.retain(|name| is_backup(name) && name.as_str() < newest);
+        names.sort();
+        names.truncate(self.keep.map_or(0, |keep| (names.len() + 1).saturating_sub(keep)));
+        names
+    }
+}
+
+/// The ConfigMap `backup-status`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupStatus {
+    /// None if the ConfigMap does not exist.
+    pub resource_version: Option<String>,
+    /// The resource version of the Secret at the last attempt. Changed settings are tried at once.
+    pub settings_version: String,
+    pub last_attempt: UnixSeconds,
+    pub last_success: UnixSeconds,
+    /// The name of the last backup in its bucket.
+    pub last_backup: String,
+    /// Why the last attempt that has ended failed, or empty.
+    pub problem: String,
+}
+
+impl BackupStatus {
+    /// Takes what can't be read for missing, which only leads to another backup.
+    pub fn from_config_map(object: &Value) -> Self {
+        let data = ConfigMapData::new(object);
+        let text = |key| data.text(key).unwrap_or_default().to_owned();
+        BackupStatus {
+            resource_version: object["metadata"]["resourceVersion"].as_str().map(str::to_owned),
+            settings_version: text("settings-version"),
+            last_attempt: data.time("last-attempt").unwrap_or_default(),
+            last_success: data.time("last-success").unwrap_or_default(),
+            last_backup: text("last-backup"),
+            problem: text("problem"),
+        }
+    }
+
+    pub fn to_config_map(&self) -> Value {
+        let data = json!({
+            "settings-version": self.settings_version,
+            "last-attempt": format_time(self.last_attempt),
+            "last-success": format_time(self.last_success),
+            "last-backup": self.last_backup,
+            "problem": limit_text(&self.problem),
+        });
+        let metadata =
+            json!({"name": "backup-status", "namespace": NAMESPACE, "resourceVersion": self.resource_version});
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
+    }
+
+    /// Whether a control plane should begin a backup. A time in the future is that of a clock that was wrong.
+    pub fn is_due(&self, schedule: &BackupSchedule, settings_version: &str, now: UnixSeconds) -> bool {
+        let has_succeeded = self.problem.is_empty() && self.last_success == self.last_attempt;
+        self.settings_version != settings_version
+            || now.abs_diff(self.last_attempt) >= if has_succeeded { schedule.interval } else { RETRY_TIME }
+    }
+
+    /// The check `backup` of `kubeboot status`.
+    pub fn check(&self, schedule: &BackupSchedule, now: UnixSeconds) -> Result<String, String> {
+        let last = match self.last_backup.as_str() {
+            "" => "no backup has been stored yet".to_owned(),
+            name => format!("the last backup is {}", limit_text(name)),
+        };
+        if !self.problem.is_empty() {
+            let fix = "correct the Secret kubeboot-system/backup or the storage. The backup is repeated every hour";
+            Err(format!("{}; {last}. Fix: {fix}", limit_text(&self.problem)))
+        } else if self.last_success > 0 && now.saturating_sub(self.last_success) > schedule.interval + 2 * RETRY_TIME {
+            Err(format!("{last}, and the next one is overdue. Fix: see kubeboot logs kubeboot-agent"))
+        } else {
+            Ok(last)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000;
+
+    fn parse(changes: &[(&str, &str)]) -> Result<BackupSchedule, ScheduleError> {
+        let required = [
+            ("endpoint", "https://s3.test"),
+            ("bucket", "b"),
+            ("access-key-id", "id"),
+            ("secret-access-key", "s3cr3t\n"),
+        ];
+        let encode = |text| json!(base64::engine::general_purpose::STANDARD.encode(text));
+        let data: Value = required.iter().chain(changes).map(|(key, value)| (*key, encode(*value))).collect();
+        BackupSchedule::parse(&json!({"data": data}), |key| key.starts_with("age1"))
+    }
+
+    #[test]
+    fn errors_name_the_key_and_never_its_value() {
+        assert_eq!(*parse(&[]).unwrap().secret_access_key, "s3cr3t");
+        for (key, value) in [
+            ("endpoint", "https://id:s3cr3t@s3.test"),
+            ("bucket", "s3cr3t/b"),
+            ("secret-access-key", ""),
+            ("prefix", "../s3cr3t"),
+            ("interval", "5m"),
+            ("keep", "0"),
+            ("recipients", "age1a\nAGE-SECRET-KEY-s3cr3t"),
+            ("secret", "s3cr3t"),
+        ] {
+            let error = parse(&[(key, value)]).err().unwrap().to_string();
+            assert!(error.contains(key) && !error.contains("s3cr3t"), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_the_oldest_backups_of_this_cluster_go() {
+        let schedule = parse(&[("prefix", "/lab//"), ("keep", "2")]).unwrap();
+        let [oldest, older, newest, future] = [0, 1, 2, 900].map(|day| schedule.name_backup("c1", NOW + day * DAY));
+        assert_eq!(oldest, "lab/c1-20270115T080000Z.tar.age");
+        let others = [schedule.name_backup("c0", NOW), "lab/c1-1-keep-this.tar.age".to_owned()];
+        let names = [vec![future, older, newest.clone(), oldest.clone()], others.into()].concat();
+        assert_eq!(schedule.select_outdated("c1", names.clone(), &newest), [oldest]);
+        assert!(parse(&[("prefix", "lab"), ("keep", "all")]).unwrap().select_outdated("c1", names, &newest).is_empty());
+    }
+
+    #[test]
+    fn failure_is_repeated_sooner_and_fails_the_status() {
+        let schedule = parse(&[]).unwrap();
+        let done = BackupStatus { last_attempt: NOW, last_success: NOW, last_backup: "a".into(), ..Default::default() };
+        assert_eq!(BackupStatus::from_config_map(&done.to_config_map()), done);
+        let failed = BackupStatus { problem: "refused".into(), ..done.clone() };
+        let due = |status: &BackupStatus| [60, 3600, DAY].map(|later| status.is_due(&schedule, "", NOW + later));
+        assert_eq!((due(&done), due(&failed)), ([false, false, true], [false, true, true]));
+        assert!(done.is_due(&schedule, "changed", NOW) && done.is_due(&schedule, "", NOW - 900 * DAY));
+        let passes = |status: &BackupStatus| [DAY, 2 * DAY].map(|later| status.check(&schedule, NOW + later).is_ok());
+        assert_eq!((passes(&done), passes(&failed)), ([true, false], [false, false]));
+    }
+}
