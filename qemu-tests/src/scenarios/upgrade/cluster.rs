@@ -284,10 +284,14 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
     }
 
     pub(super) fn start_pod(&self, name: &str, script: &str) -> Result<()> {
+        self.start_pod_on(&self.spec.name, name, script)
+    }
+
+    pub(super) fn start_pod_on(&self, node: &str, name: &str, script: &str) -> Result<()> {
         let container = json!({"name": "main", "image": BUSYBOX_IMAGE, "imagePullPolicy": "Never", "command": ["sh", "-c", script]});
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
-            "spec": {"nodeName": self.spec.name, "terminationGracePeriodSeconds": 1, "containers": [container]},
+            "spec": {"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [container]},
         });
         workload::start_test_pods(&self.kubectl, &pod.to_string())
     }

@@ -9,22 +9,27 @@ use image_builder::components::{ComponentSource, collect_components};
 use model::token::NodeRole;
 use serde_json::json;
 
+use crate::machine::network::GATEWAY_ADDRESS;
 use crate::oci::BUSYBOX_IMAGE;
 use crate::scenario::{TestEnvironment, check_contains};
 use crate::scenarios::admin::{create_ssh_key, read_public_key};
 use crate::scenarios::join::FOUNDER;
-use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
+use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 use crate::scenarios::workload::{run_on_node, start_test_pods};
 use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
 
-const WORKER: &str = "node-1";
+pub(super) const WORKER: &str = "node-1";
 const GET_COREDNS: [&str; 5] = ["get", "pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns", "--output"];
 
 type Check = fn(&mut UpgradeCluster) -> Result<()>;
 
 pub(super) fn check_events(env: &mut TestEnvironment) -> Result<()> {
-    let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
+    // Nothing answers there, so `kubectl exec` works only if the API server reaches the worker directly.
+    let proxy = format!("kubeboot.https-proxy=http://{GATEWAY_ADDRESS}:3128");
+    let cluster = &mut UpgradeCluster::start_with(env, &[NodeRole::Worker], |spec| {
+        spec.kernel_parameters.extend((spec.name == FOUNDER).then(|| proxy.clone()));
+    })?;
     // CoreDNS takes up to two minutes to notice this, and the add-on as long to crash twice.
     let zone = "lab.test:53 {\n  hosts {\n    192.0.2.7 printer.lab.test\n  }\n}\n";
     let metadata = json!({"name": "coredns-custom", "namespace": "kube-system"});
@@ -32,7 +37,8 @@ pub(super) fn check_events(env: &mut TestEnvironment) -> Result<()> {
     cluster.kubectl.apply(&custom.to_string())?;
     start_crashing_add_on(cluster)?;
     cluster.start_pod("client", "exec sleep 86400")?;
-    let checks: [(&str, Check); 7] = [
+    let checks: [(&str, Check); 8] = [
+        ("reserved memory", check_memory),
         ("a trial beside a policy and a crash loop", check_trial),
         ("CoreDNS's own zone and a limit of open files", check_pod),
         ("a clock that is set back", check_clock),
@@ -47,7 +53,7 @@ pub(super) fn check_events(env: &mut TestEnvironment) -> Result<()> {
     super::join_failures(checks.into_iter().map(run).collect())
 }
 
-fn run_script(cluster: &UpgradeCluster, node: &str, script: &str) -> Result<String> {
+pub(super) fn run_script(cluster: &UpgradeCluster, node: &str, script: &str) -> Result<String> {
     run_on_node(&cluster.kubectl, Some(node), &["sh", "-ec", script])
 }
 
@@ -56,7 +62,7 @@ fn run_on_both(cluster: &UpgradeCluster, script: &str) -> Result<String> {
 }
 
 /// Waits until a command against the machine with this index prints a text, whatever its exit code.
-fn await_output(cluster: &UpgradeCluster, index: u8, arguments: &[&str], expected: &str) -> Result<()> {
+pub(super) fn await_output(cluster: &UpgradeCluster, index: u8, arguments: &[&str], expected: &str) -> Result<()> {
     await_condition(&format!("kubeboot {arguments:?} to print {expected:?}"), || {
         let output = cluster.client.build_command(index, &cluster.key, arguments).output().map_err(anyhow::Error::from);
         PollOutcome::from_result(
@@ -106,12 +112,27 @@ fn check_trial(cluster: &mut UpgradeCluster) -> Result<()> {
     cluster.upgrade(&release, &[])?;
     let status = cluster.await_commit(2)?;
     let baseline = status.table.slots.values().find_map(|slot| slot.baseline.as_ref()).context("no baseline")?;
-    check_contains(&format!("{baseline:?}"), &["new-pod", "service", "pod-network"])?;
+    check_contains(&format!("{baseline:?}"), &["new-pod", "service", "pod-network", "scheduled-pod"])?;
     ensure!(!baseline.contains("pod/flaky"), "the crash loop counts: {baseline:?}");
     let query = ["get", "pod", "picky", "--output=jsonpath={.status.phase}"];
     cluster.kubectl.wait_for_output("the named pod to end", CONDITION_TIMEOUT, &query, |phase| phase != "Running")?;
+    // The control plane's pods have host paths too, so the policy refuses their new mirror pods.
+    let upgrade = [&["upgrade", &release, "--wait"], &QUICK_TRIAL[..]].concat();
+    let output = cluster.run_on_founder(&upgrade, 0, &["committed"])?;
+    ensure!(!output.contains("broken before"), "a check was left out: {output}");
+    let pods = cluster.query(&["get", "pods", "--namespace=kube-system", "--output=name"])?;
+    ensure!(!pods.contains("kube-scheduler"), "the policy hides nothing: {pods}");
     cluster.kubectl.run(&["delete", "validatingadmissionpolicybinding/paths", "pod/picky"])?;
     cluster.kubectl.run(&["delete", "pod", "flaky", "--namespace=kube-system"]).map(drop)
+}
+
+/// What the scheduler may give to users is the machine's memory without what preflight demands.
+fn check_memory(cluster: &mut UpgradeCluster) -> Result<()> {
+    let memory = "jsonpath={.status.capacity.memory} {.status.allocatable.memory}";
+    let kibibytes = cluster.query(&["get", "node", WORKER, "--output", memory])?.replace("Ki", "");
+    let (capacity, allocatable) = kibibytes.split_once(' ').context("no memory")?;
+    ensure!(capacity.parse::<u64>()? - allocatable.parse::<u64>()? == 400 << 10, "a worker has {kibibytes} KiB");
+    check_contains(&cluster.query(&["describe", "node", FOUNDER])?, &["454Mi"])
 }
 
 fn check_pod(cluster: &mut UpgradeCluster) -> Result<()> {
@@ -163,7 +184,7 @@ fn check_coredns(cluster: &mut UpgradeCluster) -> Result<()> {
             found == expected.map(|node| format!("{node}=true"))
         })
     };
-    cluster.run(&["node", "drain", WORKER], 0, &[])?;
+    cluster.run(&["node", "drain", WORKER], 0, &["have no controller, and will not run again: default/client"])?;
     await_nodes(cluster, [FOUNDER, FOUNDER])?;
     cluster.kubectl.run(&["uncordon", WORKER])?;
     let query = ["get", "node", WORKER, "--output=jsonpath={.spec.taints}"];

@@ -8,10 +8,13 @@ use serde_json::Value;
 use crate::machine::Machine;
 use crate::scenario::{OUTPUT_TIMEOUT, STOP_TIMEOUT, TestEnvironment};
 use crate::scenarios::join::build_joining_spec;
+use crate::scenarios::upgrade::backup::create_secret;
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster, await_healthy, check_order};
 use crate::scenarios::upgrade::load::ApiLoad;
 use crate::scenarios::upgrade::order::{CONTROL_PLANES, JOINING_ROLES, WORKERS};
+use crate::scenarios::upgrade::outside_programs::{NEXT_ETCD, build_next_etcd};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
+use crate::wait::{PollOutcome, await_condition};
 
 /// The second worker joins while versions are mixed.
 pub(super) fn check_five_machines(env: &mut TestEnvironment) -> Result<()> {
@@ -75,6 +78,34 @@ pub(super) fn check_snapshot(env: &mut TestEnvironment) -> Result<()> {
     check_versions(cluster, "36 as 36", "v1.36.")?;
     cluster.query(&["get", "pod", "bare"])?;
     cluster.run_on_founder(&["release", "list"], 0, &["lowest   1.36.0-0"]).map(drop)
+}
+
+/// etcd stays at its minor version while the control plane emulates, so the rollback loses nothing.
+pub(super) fn check_next_etcd(env: &mut TestEnvironment) -> Result<()> {
+    let mut inputs = describe_build(2);
+    inputs.source.official_binaries = Some(build_next_etcd()?);
+    let release = build_release(env, &inputs, None)?;
+    let cluster = &mut UpgradeCluster::start(env, &[])?;
+    let read_version = |cluster: &UpgradeCluster| {
+        let script = "cd /etc/kubernetes/pki/etcd; /run/kubeboot/slot/bin/etcdctl --cacert=ca.crt \
+            --cert=healthcheck-client.crt --key=healthcheck-client.key endpoint status --write-out=json";
+        let status: Value =
+            await_condition("etcd", || PollOutcome::from_result(cluster.run_script(script)))?.parse()?;
+        cluster.query(&["get", "secret", "kept"])?;
+        anyhow::Ok(status[0]["Status"]["version"].as_str().unwrap_or_default().to_owned())
+    };
+    create_secret(cluster)?;
+    let old = read_version(cluster)?;
+    cluster.upgrade_cluster(&release, &["--wait"], 0, &["is not finished"])?;
+    ensure!(read_version(cluster)? == old, "etcd has changed before the finish");
+    cluster.run(&["upgrade", "finish", "--yes", "--wait"], 0, &["has ended"])?;
+    ensure!(read_version(cluster)? == NEXT_ETCD && old != NEXT_ETCD, "etcd is not {NEXT_ETCD} after the finish");
+    cluster.run(&["etcd", "restore", "finish-2", "--discard-newer-data"], 0, &["1.36."])?;
+    cluster.await_reboot()?;
+    check_versions(cluster, "36 as 36", "v1.36.")?;
+    cluster.kubectl.run(&["delete", "pods", "--all", "--namespace=privileged"])?;
+    ensure!(read_version(cluster)? == old, "the snapshot has not brought etcd {old} back");
+    Ok(())
 }
 
 fn restart_founder(cluster: &mut UpgradeCluster) -> Result<()> {

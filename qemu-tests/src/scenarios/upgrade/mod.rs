@@ -6,15 +6,20 @@ mod cluster;
 mod day_two;
 mod from_released;
 mod good_releases;
+mod growth;
 mod load;
 mod minor;
+mod moves;
+mod new_keys;
 mod order;
 mod os_image;
+mod outside_programs;
 mod power_cuts;
 mod surroundings;
 mod test_releases;
 mod unattended;
 mod web_server;
+mod years;
 
 use std::time::Duration;
 
@@ -123,6 +128,31 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         Schedule::LongRunsOnly,
         day_two::check_events,
+    ),
+    define(
+        "Day two: a 257th node waits, a worker outlives a restore, and a lone control plane changes its address",
+        2,
+        Schedule::LongRunsOnly,
+        moves::check_lone_control_plane,
+    ),
+    define("Day two: one of two control planes changes its address", 2, Schedule::LongRunsOnly, moves::check_member),
+    define(
+        "Day two: a new signing key upgrades a cluster with WireGuard, and a new machine refuses the old one",
+        2,
+        Schedule::LongRunsOnly,
+        new_keys::check_upgrade,
+    ),
+    define_rollouts("Day two: twelve years pass, and no pod restarts", 2, years::check_years),
+    {
+        let name = "Day two: backups go to S3, a full etcd recovers, and commands cope with 500 nodes";
+        let mut scenario = define_rollouts(name, 1, growth::check_growth);
+        scenario.requirements.memory_mib = 4096;
+        scenario
+    },
+    define_minor(
+        "Day two: etcd takes its next minor version at a finish, and a snapshot leads back",
+        1,
+        minor::check_next_etcd,
     ),
     define_rollouts(
         "Cluster upgrade: five machines take a build in order under load, and wait for a lost control plane",

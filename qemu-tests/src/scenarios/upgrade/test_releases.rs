@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::Result;
 use image_builder::cache::Cache;
 use image_builder::release::{ReleaseInputs, build_test_release};
+use image_builder::signing_keys::SigningKeyStore;
 
 use crate::oci;
 use crate::scenario::TestEnvironment;
@@ -27,13 +28,22 @@ pub(super) fn describe_build(build: u32) -> ReleaseInputs {
 
 /// Builds a release, and returns its file. The next release replaces it, because the folder is in memory.
 pub(super) fn build_release(env: &TestEnvironment, inputs: &ReleaseInputs, fault: Option<Fault>) -> Result<String> {
+    build_release_with_keys(env, inputs, fault, &SigningKeyStore::open(&Cache::open()?)?)
+}
+
+pub(super) fn build_release_with_keys(
+    env: &TestEnvironment,
+    inputs: &ReleaseInputs,
+    fault: Option<Fault>,
+    keys: &SigningKeyStore,
+) -> Result<String> {
     let (path, script, busybox) =
         (env.folder.join("new.release"), env.folder.join("script"), oci::build_busybox_program()?);
     if let Some(Fault { program, script: body, .. }) = fault {
         let real = format!("{}/real", model::paths::RELEASE_MOUNT);
         fs::write(&script, format!("#!{real}/busybox sh\nREAL={real}/{program} BUSYBOX={real}/busybox\n{body}\n"))?;
     }
-    build_test_release(&Cache::open()?, inputs, &path, |files| {
+    build_test_release(&Cache::open()?, inputs, keys, &path, |files| {
         files.insert("bin/kubeboot".to_owned(), env.checkout_lab().kubeboot.clone());
         let Some(Fault { program, .. }) = fault else { return };
         let real = files.insert(program.to_owned(), script);
