@@ -51,6 +51,8 @@ pub const ETCD_SNAPSHOTS: &str = "/var/lib/kubeboot/snapshots";
 pub const RESTORED_ETCD_DATA: &str = "/var/lib/kubeboot/restored-etcd";
 /// Marks that etcd was restored, so the cluster's upgrade object describes the past and must not be followed.
 pub const RESTORE_MARKER: &str = "/var/lib/kubeboot/was-restored";
+/// Marks that this machine has restored a backup, and has not paused the scheduled backups yet.
+pub const BACKUP_RESTORE_MARKER: &str = "/var/lib/kubeboot/is-a-copy";
 /// Releases and OS images on `/var`, content-addressed: `<digest>.release`.
 pub const RELEASES: &str = "/var/lib/kubeboot/releases";
 /// Number of boots. This is the only file that a boot of a finished machine writes; its agent writes in

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::certificates::UnixSeconds;
 use model::etcd::backup_schedule::{BackupSchedule, BackupStatus, SECRET_PATH, STATUS_PATH};
+use model::paths;
 use protocol::admin::key_line::collect_settings_keys;
 use protocol::admin::maintenance::is_recipient;
 use protocol::admin::objects::list_admins;
@@ -16,9 +17,9 @@ use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::etcd::backup::stream_backup;
 use crate::etcd::bucket::Bucket;
 use crate::node::ThisNode;
-use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 pub fn back_up_if_due(
     root: &SystemRoot,
@@ -26,13 +27,14 @@ pub fn back_up_if_due(
     client: &Arc<RenewableApiClient>,
 ) -> Result<(), HostError> {
     let (api, now) = (client.api(), clock::unix_seconds());
+    pause_after_restore(root, &api)?;
     let Some(secret) = api.get_optional(SECRET_PATH)? else { return Ok(()) };
     let schedule = BackupSchedule::parse(&secret, is_recipient).map_err(HostError::unexpected)?;
     let (status, version) = (read_status(&api)?, secret["metadata"]["resourceVersion"].as_str().unwrap_or_default());
     if !status.is_due(&schedule, version, now) {
         return Ok(());
     }
-    let claim = BackupStatus { settings_version: version.to_owned(), last_attempt: now, ..status };
+    let claim = BackupStatus { settings_version: version.to_owned(), last_attempt: now, is_paused: false, ..status };
     let Some(mut status) = write_status(&api, &claim)? else { return Ok(()) };
     let (cluster, name) = (&this_node.cluster.id, schedule.name_backup(&this_node.cluster.id, now));
     let result = Bucket::new(root, &this_node.settings, &schedule).and_then(|bucket| {
@@ -47,6 +49,20 @@ pub fn back_up_if_due(
     let problem = result.context(&schedule.endpoint).err().inspect(|error| warn!("{error}"));
     status.problem = problem.map(|error| error.to_string()).unwrap_or_default();
     Ok(write_status(&client.api(), &status).map(drop)?)
+}
+
+/// A restored backup may be a drill. Its backups would then displace those of the real cluster, whose id it has.
+fn pause_after_restore(root: &SystemRoot, api: &ApiClient) -> Result<(), HostError> {
+    let marker = root.path(paths::BACKUP_RESTORE_MARKER);
+    if !files::exists(&marker) {
+        return Ok(());
+    }
+    if let Some(secret) = api.get_optional(SECRET_PATH)? {
+        let settings_version = secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+        write_status(api, &BackupStatus { settings_version, is_paused: true, ..read_status(api)? })?
+            .ok_or_else(|| HostError::unexpected("backup-status has changed meanwhile"))?;
+    }
+    files::remove_file(&marker).map(drop).context(paths::BACKUP_RESTORE_MARKER)
 }
 
 fn upload_backup(

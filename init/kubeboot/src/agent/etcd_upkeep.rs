@@ -9,7 +9,7 @@ use model::etcd::snapshots::is_snapshot_due;
 use model::kubernetes::select_loopback_address;
 use tracing::info;
 
-use crate::etcd::{EtcdClient, format_client_url, snapshots, upkeep};
+use crate::etcd::{EtcdClient, format_client_url, snapshots, update_own_address, upkeep};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -39,10 +39,10 @@ pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode) -> io::Resul
 
 fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
     let client = EtcdClient::new(root, &format_client_url(select_loopback_address(this_node.node.address)))?;
-    // The health checks report a member that does not answer.
-    let Ok(status) = client.read_status() else { return Ok(()) };
     // Without a quorum this fails, and a snapshot is needed all the more.
-    let address_change = client.update_own_address(status.id, this_node.node.address);
+    let address_change = update_own_address(root, &this_node.node);
+    // The health checks report a member that does not answer.
+    let Ok(status) = client.read_status() else { return address_change };
     let is_upgrading =
         || find_lease_holder(root, this_node).is_some() || read_release_status(root).is_ok_and(|it| !it.is_settled());
     let mut steps = (0..MAX_STEPS).map(|_| upkeep::take_upkeep_step(root, &client, is_upgrading));

@@ -166,7 +166,7 @@ mod tests {
         schedule.trigger(CLOCK_DEPENDENT_TASKS);
         assert_eq!(
             schedule.take_due_tasks(START),
-            [AgentTask::Endpoints, AgentTask::Renewals, AgentTask::Mesh, AgentTask::NameServers]
+            [AgentTask::Endpoints, AgentTask::Record, AgentTask::Renewals, AgentTask::Mesh, AgentTask::NameServers]
         );
     }
 

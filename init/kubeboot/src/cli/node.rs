@@ -153,7 +153,7 @@ fn maintain_node(action: NodeAction, args: &StopArgs, target: &Target) -> Exit {
         NodeAction::Shutdown => format!("{name} powers off."),
     };
     let answer = target.find_node(name).and_then(|node| {
-        warn_of_losses(&node, name, action, args.drain.timeout());
+        warn_of_losses(&node, name, action, args.drain.timeout())?;
         node.call::<Value>(request)
     });
     let printed = answer.and_then(|answer| output::print_result(args.output, &answer, &text));
@@ -161,11 +161,13 @@ fn maintain_node(action: NodeAction, args: &StopArgs, target: &Target) -> Exit {
 }
 
 /// Says first where kubeboot goes further than `kubectl drain`. An older node, or one without its API, says nothing.
-fn warn_of_losses(target: &Target, name: &str, action: NodeAction, drain_timeout: Option<u32>) {
-    let request = MaintenanceRequest::DrainWarnings { name: name.to_owned(), action, drain_timeout };
-    for warning in target.call::<Vec<String>>(request).unwrap_or_default() {
+fn warn_of_losses(target: &Target, name: &str, action: NodeAction, timeout: Option<u32>) -> Result<(), CommandError> {
+    let request = MaintenanceRequest::DrainWarnings { name: name.to_owned(), action, drain_timeout: timeout };
+    let warnings = target.connect(RequestScope::Machine)?.call::<Vec<String>>(&AdminRequest::Maintenance(request));
+    for warning in warnings.unwrap_or_default() {
         eprintln!("Warning: {}", replace_control_characters(&warning));
     }
+    Ok(())
 }
 
 fn free_node_name(name: &str, output: OutputFormat, target: &Target) -> Result<(), CommandError> {
@@ -183,9 +185,8 @@ fn remove_node(args: &RemoveArgs, target: &Target) -> Result<Exit, CommandError>
     let request = AdminRequest::NodeRemove { name: args.name.clone(), drain_timeout };
     // The name is checked first, because the progress output contains it.
     request.validate()?;
-    let connection = target.connect(RequestScope::Cluster)?;
     if let Some(seconds) = drain_timeout {
-        warn_of_losses(target, &args.name, NodeAction::Drain, seconds.try_into().ok());
+        warn_of_losses(target, &args.name, NodeAction::Drain, seconds.try_into().ok())?;
     }
     let mut steps = Vec::new();
     let mut sink = LineSink::new(|line| {
@@ -202,7 +203,7 @@ fn remove_node(args: &RemoveArgs, target: &Target) -> Result<Exit, CommandError>
         }
         Ok(())
     });
-    let exit = connection.stream(&request, &mut sink)?;
+    let exit = target.connect(RequestScope::Cluster)?.stream(&request, &mut sink)?;
     match args.output {
         OutputFormat::Text => print_text(&format_follow_up(&args.name, &steps))?,
         OutputFormat::Json => print_json(&build_report(&args.name, &steps))?,

@@ -122,7 +122,9 @@ pub fn restore_backup(root: &SystemRoot, node: &NodeIdentity, backup: impl Read)
         let running = read_active_release(root)?.effective_version().map_err(HostError::unexpected)?;
         versions.check_release(running).map_err(HostError::unexpected)?;
     }
-    work.keep_restored_data(root, &work.build_restored_data(root, node, &snapshot, true)?)?;
+    let data = work.build_restored_data(root, node, &snapshot, true)?;
+    files::write_atomic(&root.path(paths::BACKUP_RESTORE_MARKER), b"", 0o600).context(paths::BACKUP_RESTORE_MARKER)?;
+    work.keep_restored_data(root, &data)?;
     unpacked.write_keys(root).map(|()| unpacked.settings)
 }
 

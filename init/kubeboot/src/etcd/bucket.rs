@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use md5::{Digest as _, Md5};
 use model::etcd::backup_schedule::BackupSchedule;
 use model::settings::Settings;
 use reqwest::blocking::{Client, RequestBuilder};
@@ -73,8 +75,12 @@ impl Bucket {
         let (mut pending, mut tags) = (Vec::new(), Vec::new());
         let mut send_part = |part: Vec<u8>| -> Result<(), HostError> {
             let number = u16::try_from(tags.len() + 1).map_err(HostError::unexpected)?;
-            let url = bucket.upload_part(credentials, name, number, upload).sign(REQUEST_TIMEOUT);
-            tags.push(send(self.client.put(url).body(part))?.0);
+            // Buckets with Object Lock take no part without a checksum.
+            let checksum = base64::engine::general_purpose::STANDARD.encode(Md5::digest(&part));
+            let mut action = bucket.upload_part(credentials, name, number, upload);
+            action.headers_mut().insert("content-md5", checksum.clone());
+            let request = self.client.put(action.sign(REQUEST_TIMEOUT)).header("content-md5", checksum);
+            tags.push(send(request.body(part))?.0);
             Ok(())
         };
         produce(&mut |bytes| {

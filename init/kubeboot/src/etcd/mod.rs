@@ -105,18 +105,6 @@ impl EtcdClient {
         Member::parse_list(&self.send_request(etcd::list_members())?).map_err(HostError::unexpected)
     }
 
-    /// Records this machine's address for its own member, which has this id. A member that has moved still reaches the
-    /// others, and they answer on its connections, so it has a quorum before they know its address.
-    ///
-    /// # Errors
-    /// The member has no quorum.
-    pub fn update_own_address(&self, id: u64, address: IpAddr) -> Result<(), HostError> {
-        let Some(request) = etcd::plan_address_change(&self.list_members()?, id, &format_peer_url(address)) else {
-            return Ok(());
-        };
-        self.send_request(request).map(|_| info!("this machine's member of etcd has the address {address} now"))
-    }
-
     /// Removes a member.
     ///
     /// # Errors
@@ -133,6 +121,21 @@ impl EtcdClient {
 pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(EtcdClient, Vec<Member>), HostError> {
     let (url, members) = find_healthy_member(&EtcdGateway(root), urls)?;
     Ok((EtcdClient::new(root, url)?, members))
+}
+
+/// Tells etcd the address of this machine's member, if that has changed. A member that has missed much gets the
+/// leader's snapshot only at its recorded address, and serves no client until then. So its id is read from its port for
+/// peers, and any member with a quorum takes the request.
+pub fn update_own_address(root: &SystemRoot, node: &NodeIdentity) -> Result<(), HostError> {
+    let peer_url = format_peer_url(node.address);
+    // The health checks report a member that does not run.
+    let Ok(known) = EtcdClient::new(root, &peer_url)?.api.get("/members") else { return Ok(()) };
+    let Some((id, mut urls)) = etcd::find_own_member(&known, &node.name) else { return Ok(()) };
+    urls.insert(0, format_client_url(node.address));
+    urls.extend(list_other_client_urls(root, node.address));
+    let (client, members) = connect_to_healthy_member(root, &urls)?;
+    let Some(request) = etcd::plan_address_change(&members, id, &peer_url) else { return Ok(()) };
+    client.send_request(request).map(|_| info!("this machine's member of etcd has the address {} now", node.address))
 }
 
 /// Checks that this control plane may stop: every voting member answers, and the API server beside each other one is

@@ -1,8 +1,9 @@
-//! Tests a power cut with real etcd members and a real ext4.
+//! Tests real etcd members: a power cut on a real ext4, and a new address.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use model::etcd::Member;
 use model::{etcd, paths};
 use serde_json::{Value, json};
 
@@ -114,4 +115,39 @@ fn new_member_keeps_the_leaders_snapshot_after_a_power_cut() {
     let _learner = LEARNER.start(&data, &[LEADER], &log);
     let answer = LEARNER.send_request(("/v3/kv/range", json!({"key": "a2V5", "serializable": true})), &log);
     assert_eq!(answer["kvs"][0]["value"], "a2VwdA==", "{answer}");
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn member_that_has_moved_and_missed_much_returns_through_another_one() {
+    const FIRST: TestMember =
+        TestMember { name: "first", client_url: "http://127.0.0.1:16383", peer_url: "http://127.0.0.1:16384" };
+    const SECOND: TestMember =
+        TestMember { name: "second", client_url: "http://127.0.0.1:16385", peer_url: "http://127.0.0.1:16386" };
+    const MOVED: TestMember = TestMember { peer_url: "http://127.0.0.1:16387", ..SECOND };
+    let folder = tempfile::tempdir().unwrap();
+    let [first_data, first_log, data, log] = ["a", "a.log", "b", "b.log"].map(|name| folder.path().join(name));
+    let _first = FIRST.start(&first_data, &[], &first_log);
+    FIRST.send_request(etcd::add_learner(SECOND.peer_url), &first_log);
+    let second = SECOND.start(&data, &[FIRST], &log);
+    let read = || ("/v3/kv/range", json!({"key": "a2V5", "serializable": true}));
+    SECOND.send_request(read(), &log);
+    drop(second);
+    for _ in 0..300 {
+        FIRST.send_request(("/v3/kv/put", json!({"key": "a2V5", "value": "a2VwdA=="})), &first_log);
+    }
+
+    let _moved = MOVED.start(&data, &[FIRST], &log);
+    let client = reqwest::blocking::Client::builder().no_proxy().timeout(Duration::from_secs(3)).build().unwrap();
+    let (id, urls) = wait::wait_until("the known members", TIMEOUT, POLL_INTERVAL, || {
+        let text = client.get(format!("{}/members", MOVED.peer_url)).send().and_then(|answer| answer.text());
+        let answer = serde_json::from_str(&text.map_err(|error| error.to_string())?).unwrap();
+        etcd::find_own_member(&answer, MOVED.name).ok_or_else(|| read_log_end(&log))
+    })
+    .unwrap();
+    assert_eq!(urls, [FIRST.client_url]);
+    assert!(client.get(format!("{}/version", MOVED.client_url)).send().is_err(), "it has caught up by itself");
+    let members = Member::parse_list(&FIRST.send_request(etcd::list_members(), &first_log)).unwrap();
+    FIRST.send_request(etcd::plan_address_change(&members, id, MOVED.peer_url).unwrap(), &first_log);
+    assert_eq!(MOVED.send_request(read(), &log)["kvs"][0]["version"], "300");
 }

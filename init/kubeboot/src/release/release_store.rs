@@ -116,7 +116,7 @@ impl ReleaseStore {
             .filter(|release| release.verified.manifest.version == previous)
             .find_map(|release| Some((mount(&release).ok()?, release)));
         if mount_point.is_none() {
-            warn!("release {previous} can't be used, so the new kubelet runs early. Fix: finish the cluster's upgrade");
+            warn!("release {previous} can't be used, so the new kubelet and etcd run early. Fix: finish the upgrade");
         }
         mount_point
     }

@@ -109,7 +109,14 @@ fn replay_frames(listener: &TcpListener, frames: &[Value]) {
     let to_bytes = |numbers: &Value| serde_json::from_value::<Vec<u8>>(numbers.clone()).unwrap();
     for connection in frames.chunk_by(|_, next| next["header"] != frames[0]["header"]) {
         let mut node = OldNode::accept_admin(listener);
-        let request = check_request(&node.receive(), &to_bytes(&connection[0]["header"]), text(&connection[0]["text"]));
+        let mut first = node.receive();
+        // A command must work although the old node ends the connection of a request that it does not know.
+        if String::from_utf8_lossy(&first).contains("drain-warnings") {
+            drop(node);
+            node = OldNode::accept_admin(listener);
+            first = node.receive();
+        }
+        let request = check_request(&first, &to_bytes(&connection[0]["header"]), text(&connection[0]["text"]));
         for frame in &connection[1..] {
             let header = to_bytes(&frame["header"]);
             if frame["from"] == "client" {

@@ -83,7 +83,13 @@ pub fn old_admin_is_admitted(sample: &Path) {
         if exchange["to-worker"] == true {
             (context.role, server_key) = (ServerRole::Worker(Some(Box::new(issue_worker_statement()))), key(WORKER));
         }
-        let mut server = ServerHandshake::new(context, &server_key);
+        // The recorded signature covers the versions that the server has offered.
+        let Message::Hello(old) = world::decode(&hello) else { panic!("no hello") };
+        assert_eq!(ProtocolVersions::SUPPORTED.negotiate(old.versions), Some(old.versions.newest));
+        let mut server = match context.role {
+            ServerRole::Worker(_) => ServerHandshake::new(context, &server_key),
+            _ => ServerHandshake::with_versions(old.versions, context, &server_key),
+        };
         assert_eq!(world.run_server(&mut server, ServerEvent::Message(&hello)).sent, [proof]);
         assert_eq!(world.run_server(&mut server, ServerEvent::Message(&signature)).sent, [admitted]);
     }

@@ -334,7 +334,9 @@ mod tests {
         };
         let end = NOW + CertificateAuthority::LIFETIME;
         assert_eq!(find_error(Cluster, &own, end), None);
-        assert_eq!(find_error(Cluster, &own, end + 1), Some(CertificateError::Expired));
+        assert_eq!(find_error(Cluster, &own, end + 1), None, "its key renews it");
+        let without_key = verify_authority_certificate(Cluster, own.certificate.as_bytes(), end + 1);
+        assert_eq!(without_key.err(), Some(CertificateError::Expired));
         assert_eq!(find_error(Cluster, &own, NOW - DAY - 1), Some(CertificateError::NotYetValid));
         assert_eq!(find_error(Cluster, &other, NOW), Some(CertificateError::WrongKey));
         assert_eq!(find_error(Etcd, &own, NOW), Some(CertificateError::Mismatch("common name".into())));

@@ -94,11 +94,28 @@ impl Rollout {
         let (now, os_level) = (self.manifest.created.min(self.manifest.expires), report.os_image.info.level);
         let context = StagingContext { now, os_level, running: report.effective_version, lowest_allowed: None };
         let errors = find_staging_errors(&self.manifest, &context);
-        errors.iter().find_map(|error| name_rule(&self.manifest, error)).or_else(|| {
+        let broken = errors.iter().find_map(|error| name_rule(&self.manifest, error));
+        broken.or_else(|| self.check_next_etcd(report)).or_else(|| {
             let reason =
                 format!("/var can't spare {}. Fix: enlarge the disk, or delete pods", format_size(self.length));
             (report.spare_bytes < self.length).then(|| refuse("disk-space", reason))
         })
+    }
+
+    /// Finds the nodes that would refuse a later etcd than that of 0dd3f56 only when their turn has come.
+    fn check_next_etcd(&self, report: &NodeReport) -> Option<Refusal> {
+        let manifest = &self.manifest;
+        let is_next_minor = manifest.os_image.is_none() && report.effective_version.minor < manifest.version.minor;
+        let fix = if !is_next_minor || manifest.etcd_minor() <= Some((3, 6)) {
+            return None;
+        } else if !report.takes_next_etcd {
+            format!("give it a newer release of {} first", report.effective_version.format_minor())
+        } else if report.is_control_plane && !report.os_image.info.holds_etcd_back() {
+            "upgrade its OS image first".to_owned()
+        } else {
+            return None;
+        };
+        Some(refuse("etcd-minor", format!("the machine can't take etcd's next minor version. Fix: {fix}")))
     }
 
     pub fn find_standing(&self, node: &ClusterNode) -> NodeStanding {

@@ -41,6 +41,9 @@ pub struct NodeReport {
     pub files: Vec<Digest>,
     /// The number of the node's lease, and how far its step is.
     pub lease: Option<(u64, StepProgress)>,
+    /// Whether the node's kubeboot takes a release with etcd's next minor version. That of 0dd3f56 does not.
+    #[serde(default)]
+    pub takes_next_etcd: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +76,7 @@ impl NodeReport {
             installed: running.filter(|it| it.state == SlotState::Committed).map(|content| content.digest).collect(),
             files,
             lease: None,
+            takes_next_etcd: true,
         })
     }
 }

@@ -45,6 +45,7 @@ fn build_report(is_control_plane: bool, version: ReleaseVersion) -> NodeReport {
         installed: Vec::new(),
         files: vec![NEW],
         lease: None,
+        takes_next_etcd: true,
     }
 }
 
@@ -353,6 +354,17 @@ fn labels_name_the_holders_and_keep_those_of_others() {
     // Nodes of different releases must agree on a label's name.
     let expected = ["lease.kubeboot.local/306b6a7bc62143ed", "lease.kubeboot.local/last-event", "team"];
     assert_eq!(labels, expected.map(str::to_owned).into());
+}
+
+#[test]
+fn plan_names_each_node_that_cannot_take_the_next_etcd() {
+    let mut cluster = Cluster::new(PREVIOUS_MINOR);
+    cluster.release.manifest.components.insert("etcd".into(), "3.7.0".into());
+    (0..2).for_each(|index| cluster.report(index).os_image.info.revision = 1);
+    cluster.report(6).takes_next_etcd = false;
+    let plan = cluster.start(false);
+    assert!(matches!(&plan.refusals[..], [only] if only.to_string().starts_with("etcd-minor: cp2")), "{plan:?}");
+    assert!(plan.passed_over.len() == 1 && plan.passed_over["a6"].contains("a newer release"), "{plan:?}");
 }
 
 #[test]

@@ -144,6 +144,8 @@ pub struct BackupStatus {
     pub last_backup: String,
     /// Why the last attempt that has ended failed, or empty.
     pub problem: String,
+    /// Whether backups wait for a change of the Secret, because this cluster was restored from one.
+    pub is_paused: bool,
 }
 
 impl BackupStatus {
@@ -158,6 +160,7 @@ impl BackupStatus {
             last_success: data.time("last-success").unwrap_or_default(),
             last_backup: text("last-backup"),
             problem: text("problem"),
+            is_paused: text("paused") == "true",
         }
     }
 
@@ -168,6 +171,7 @@ impl BackupStatus {
             "last-success": format_time(self.last_success),
             "last-backup": self.last_backup,
             "problem": limit_text(&self.problem),
+            "paused": self.is_paused.to_string(),
         });
         let metadata =
             json!({"name": "backup-status", "namespace": NAMESPACE, "resourceVersion": self.resource_version});
@@ -177,8 +181,8 @@ impl BackupStatus {
     /// Whether a control plane should begin a backup. A time in the future is that of a clock that was wrong.
     pub fn is_due(&self, schedule: &BackupSchedule, settings_version: &str, now: UnixSeconds) -> bool {
         let has_succeeded = self.problem.is_empty() && self.last_success == self.last_attempt;
-        self.settings_version != settings_version
-            || now.abs_diff(self.last_attempt) >= if has_succeeded { schedule.interval } else { RETRY_TIME }
+        let pause = if has_succeeded { schedule.interval } else { RETRY_TIME };
+        self.settings_version != settings_version || (!self.is_paused && now.abs_diff(self.last_attempt) >= pause)
     }
 
     /// The check `backup` of `kubeboot status`.
@@ -187,7 +191,11 @@ impl BackupStatus {
             "" => "no backup has been stored yet".to_owned(),
             name => format!("the last backup is {}", limit_text(name)),
         };
-        if !self.problem.is_empty() {
+        if self.is_paused {
+            let fix =
+                "if this is no drill, kubectl -n kubeboot-system annotate --overwrite secret backup at=$(date +%s)";
+            Err(format!("backups are paused, because this cluster was restored from one. Fix: {fix}"))
+        } else if !self.problem.is_empty() {
             let fix = "correct the Secret kubeboot-system/backup or the storage. The backup is repeated every hour";
             Err(format!("{}; {last}. Fix: {fix}", limit_text(&self.problem)))
         } else if self.last_success > 0 && now.saturating_sub(self.last_success) > schedule.interval + 2 * RETRY_TIME {
@@ -256,5 +264,13 @@ mod tests {
         assert!(done.is_due(&schedule, "changed", NOW) && done.is_due(&schedule, "", NOW - 900 * DAY));
         let passes = |status: &BackupStatus| [DAY, 2 * DAY].map(|later| status.check(&schedule, NOW + later).is_ok());
         assert_eq!((passes(&done), passes(&failed)), ([true, false], [false, false]));
+    }
+
+    #[test]
+    fn restored_cluster_sends_nothing_until_its_secret_changes() {
+        let (schedule, paused) = (parse(&[]).unwrap(), BackupStatus { is_paused: true, ..Default::default() });
+        assert_eq!(BackupStatus::from_config_map(&paused.to_config_map()), paused);
+        assert!(!paused.is_due(&schedule, "", NOW) && paused.is_due(&schedule, "changed", NOW));
+        assert!(paused.check(&schedule, NOW).unwrap_err().contains("annotate"));
     }
 }

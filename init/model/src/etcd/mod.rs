@@ -107,6 +107,14 @@ pub fn remove_member(id: u64) -> EtcdRequest {
     ("/v3/cluster/member/remove", json!({"ID": id.to_string()}))
 }
 
+/// Reads the answer to `/members` on a member's port for peers. Returns the id of the member with this name, and the
+/// client URLs of the others.
+pub fn find_own_member(answer: &Value, name: &str) -> Option<(u64, Vec<String>)> {
+    let (own, others): (Vec<_>, Vec<_>) = answer.as_array()?.iter().partition(|member| member["name"] == name);
+    let urls = others.iter().filter_map(|member| member["clientURLs"][0].as_str().map(str::to_owned));
+    Some((own.first()?["id"].as_u64()?, urls.collect()))
+}
+
 /// Returns the request that tells etcd a member's new address, or none if `members` have it already.
 pub fn plan_address_change(members: &[Member], id: u64, peer_url: &str) -> Option<EtcdRequest> {
     members.iter().find(|member| member.id == id && member.peer_urls != [peer_url])?;

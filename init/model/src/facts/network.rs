@@ -221,7 +221,7 @@ pub(super) fn is_node_internal(interface: &str) -> bool {
 }
 
 /// Loopback, link-local, unspecified and multicast addresses. Other machines can't reach this one by them.
-fn is_local_only(ip: IpAddr) -> bool {
+pub(super) fn is_local_only(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip.is_multicast(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_unspecified() || ip.is_multicast(),

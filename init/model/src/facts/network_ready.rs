@@ -1,14 +1,21 @@
 //! Whether the network is ready. Until then, the current address may disappear, or a better one may appear.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::facts::network::{is_local_only, is_node_internal};
 use crate::facts::network_config::read_match_section;
-use crate::facts::{Fact, Facts, NetworkdLink, NodeAddress};
-use crate::settings::{NetworkdFile, Settings};
+use crate::facts::{Fact, Facts, Network, NetworkdLink, NodeAddress};
+use crate::settings::{NetworkdFile, Role, Settings};
 
 /// How long to wait for addresses on other interfaces once there is one.
 pub const OTHER_LINKS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a control plane waits for its old address once it has one that need not be the successor.
+const OLD_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long after its start a control plane waits for its old address on a card that has none. After a power cut, that
+/// card's switch may be the last to start.
+const IDLE_CARD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why the current address should not be used yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +35,8 @@ pub enum NotReady {
     UnappliedFiles(Vec<String>),
     /// Other interfaces may still get an address that is preferred.
     OtherLinks(Vec<String>),
+    /// A control plane's old address may only be late. If all gave theirs up at once, etcd would lose its quorum.
+    OldAddress { address: IpAddr, idle_card: Option<String> },
 }
 
 impl fmt::Display for NotReady {
@@ -38,14 +47,21 @@ impl fmt::Display for NotReady {
             }
             NotReady::UnappliedFiles(files) => write!(f, "no network card is set up by {}", files.join(", ")),
             NotReady::OtherLinks(names) => write!(f, "{} may still get an address", names.join(", ")),
+            NotReady::OldAddress { address, idle_card: None } => write!(f, "its address {address} may still come"),
+            NotReady::OldAddress { address, idle_card: Some(card) } => {
+                let minutes = IDLE_CARD_TIMEOUT.as_secs() / 60;
+                write!(f, "{card} may still get its address {address}; {minutes} min after the start it takes another")
+            }
         }
     }
 }
 
 impl NotReady {
     /// Whether to use the address anyway, after the interface has had it for `address_age`.
-    pub fn may_be_ignored(&self, address_age: Duration) -> bool {
+    pub fn may_be_ignored(&self, address_age: Duration, uptime: Duration) -> bool {
         match self {
+            NotReady::OldAddress { idle_card: None, .. } => address_age >= OLD_ADDRESS_TIMEOUT,
+            NotReady::OldAddress { .. } => uptime >= IDLE_CARD_TIMEOUT,
             NotReady::NotConfigured { .. } => false,
             NotReady::UnappliedFiles(_) | NotReady::OtherLinks(_) => address_age >= OTHER_LINKS_TIMEOUT,
         }
@@ -72,6 +88,10 @@ impl Facts {
             };
             return Some(NotReady::NotConfigured { interface: link.name.clone(), file: file.to_owned(), observed });
         }
+        let old = self.pinned.as_ref().filter(|_| settings.role != Some(Role::Worker));
+        if let Some(late) = old.and_then(|old| check_old_address(network, old.address, address)) {
+            return Some(late);
+        }
         let unapplied = self.unapplied_network_files(settings);
         if !self.belongs_to_cluster && !unapplied.is_empty() {
             return Some(NotReady::UnappliedFiles(unapplied.iter().map(|file| file.name.clone()).collect()));
@@ -82,6 +102,18 @@ impl Facts {
         let others: Vec<String> = others.filter(|link| !has_route(link)).map(|link| link.name.clone()).collect();
         (!others.is_empty()).then_some(NotReady::OtherLinks(others))
     }
+}
+
+/// Returns none if the new address is a new lease in the IPv4 network of the old one.
+fn check_old_address(network: &Network, old: IpAddr, new: &NodeAddress) -> Option<NotReady> {
+    if old.is_ipv4() && network.host_networks().iter().any(|(cidr, _)| cidr.contains(old) && cidr.contains(new.ip)) {
+        return None;
+    }
+    let is_idle = |link: &&NetworkdLink| {
+        let mut addresses = network.interfaces.iter().filter(|it| it.name == link.name).flat_map(|it| &it.addresses);
+        link.is_ethernet && !is_node_internal(&link.name) && addresses.all(|address| is_local_only(address.ip))
+    };
+    Some(NotReady::OldAddress { address: old, idle_card: network.links.iter().find(is_idle).map(|it| it.name.clone()) })
 }
 
 impl NetworkdLink {
@@ -176,7 +208,7 @@ mod tests {
                 let not_ready = check_links(vec![link("eth0", state, by)], &settings).expect("not yet");
                 assert!(
                     matches!(&not_ready, NotReady::NotConfigured { .. })
-                        && !not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT),
+                        && !not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT, Duration::MAX),
                     "{state}: {not_ready}"
                 );
             }
@@ -200,7 +232,10 @@ mod tests {
         let file = settings.os.network[0].name.clone();
         let not_ready = check_links(eth0(), &settings).expect("eth7 may still appear");
         assert_eq!(not_ready, NotReady::UnappliedFiles(vec![file.clone()]));
-        assert!(!not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT / 2) && not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT));
+        assert!(
+            !not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT / 2, Duration::MAX)
+                && not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT, Duration::MAX)
+        );
         // systemd-networkd also knows a card's alternative names: eth0 may be called eth7.
         let not_ready = check_links(vec![link("eth0", "configuring", &file)], &settings);
         assert!(matches!(not_ready, Some(NotReady::NotConfigured { .. })), "{not_ready:?}");
@@ -216,7 +251,10 @@ mod tests {
         let not_ready =
             check_links(vec![uplink.clone(), other.clone()], &settings).expect("eth1 may get a preferred address");
         assert_eq!(not_ready, NotReady::OtherLinks(vec!["eth1".into()]));
-        assert!(!not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT / 2) && not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT));
+        assert!(
+            !not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT / 2, Duration::MAX)
+                && not_ready.may_be_ignored(OTHER_LINKS_TIMEOUT, Duration::MAX)
+        );
         for irrelevant in [
             link("eth1", "configured", DHCP_FILE),
             NetworkdLink { has_carrier: false, ..other.clone() },
@@ -231,5 +269,21 @@ mod tests {
         let address = facts.node_address(&settings).expect("an address");
         assert_eq!(address.interface, "eth0", "of equal routes, the first by interface name");
         assert_eq!(facts.check_network_ready(&settings, &address), None, "eth1 has a default route already");
+    }
+
+    #[test]
+    fn control_plane_waits_for_an_old_address_that_may_be_late() {
+        let find_wait = |role, old: &str, cards: &[&str]| {
+            let mut facts = facts(cards.iter().map(|name| link(name, "configured", DHCP_FILE)).collect());
+            facts.pinned = Some(crate::facts::PinnedIdentity { name: "a".into(), address: old.parse().unwrap() });
+            let settings = Settings { role: Some(role), ..sample::settings() };
+            let late = facts.check_network_ready(&settings, &facts.node_address(&settings).unwrap());
+            let has_ended = |time| late.as_ref().is_none_or(|late| late.may_be_ignored(time, time));
+            (0..1000).find(|seconds| has_ended(Duration::from_secs(*seconds)))
+        };
+        assert_eq!(find_wait(Role::Init, "10.0.2.99", &["eth0", "eth1"]), Some(0), "a new lease");
+        assert_eq!(find_wait(Role::Init, "10.9.9.9", &["eth0"]), Some(30));
+        assert_eq!(find_wait(Role::ControlPlane, "10.9.9.9", &["eth0", "eth1"]), Some(600));
+        assert_eq!(find_wait(Role::Worker, "10.9.9.9", &["eth0", "eth1"]), Some(0));
     }
 }

@@ -403,7 +403,7 @@ fn worker_may_change_its_address_but_not_its_name() {
     let mut machine = Machine::joined();
     machine.spec.node.address = [192, 0, 2, 77].into();
     let steps = [
-        "write /var/lib/kubeboot/node.json: it differs from what it should be",
+        "write /var/lib/kubeboot/node.json: the node's address changes from 192.0.2.10 to 192.0.2.77",
         "ask a control plane for certificates again: kubelet-serving: its list of names differs from what it should be",
     ];
     assert_eq!(machine.plan_worker(NOW, Unusable).unwrap(), steps);

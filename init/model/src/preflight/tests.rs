@@ -184,7 +184,7 @@ const CASES: &[(&str, &str, Role, &str, Change)] = &[
     ("node-address", "error", Role::Init, "an IPv6 cluster on an IPv4 network", |_, settings| {
         settings.cluster.pod_cidr = cidr("fd00:10:244::/56");
     }),
-    ("node-address", "error", Role::Worker, "moved", |facts, _| {
+    ("node-address", "ok", Role::Init, "moved", |facts, _| {
         facts.pinned = Some(PinnedIdentity { name: "node-a".into(), address: [10, 0, 2, 77].into() });
     }),
     ("node-address", "warning", Role::Worker, "given, but no route", |facts, settings| {

@@ -194,7 +194,8 @@ impl<'a> ServerHandshake<'a> {
         ServerHandshake::with_versions(versions, context, keys)
     }
 
-    pub(super) fn with_versions(versions: ProtocolVersions, context: ServerContext, keys: &'a dyn ServerKeys) -> Self {
+    /// Offers these versions instead of the supported ones.
+    pub fn with_versions(versions: ProtocolVersions, context: ServerContext, keys: &'a dyn ServerKeys) -> Self {
         let (transcript, client) = (Transcript::new(), ClientClaims::default());
         ServerHandshake {
             context,

@@ -149,10 +149,10 @@ fn check_clock(cluster: &mut UpgradeCluster) -> Result<()> {
     run_on_both(cluster, "date --set '+5 hours'")?;
     let early =
         cluster.kubectl.wait_for_output("a new token", CONDITION_TIMEOUT, &read_token, |token| token != first)?;
-    await_output(cluster, 0, &["etcd", "list"], "scheduled-1")?;
-    let rest = cluster.run_on_founder(&["etcd", "delete", "scheduled-1"], 0, &[])?;
-    ensure!(!rest.contains("scheduled-1"), "the snapshot stays: {rest}");
-    cluster.run_on_founder(&["etcd", "restore", "scheduled-1"], REFUSED, &["has no snapshot"])?;
+    await_output(cluster, 0, &["etcd", "list"], "scheduled-2")?;
+    let rest = cluster.run_on_founder(&["etcd", "delete", "scheduled-2"], 0, &[])?;
+    ensure!(!rest.contains("scheduled-2"), "the snapshot stays: {rest}");
+    cluster.run_on_founder(&["etcd", "restore", "scheduled-2"], REFUSED, &["has no snapshot"])?;
     run_on_both(cluster, "date --set '-5 hours'")?;
     let condition = "a token that is not from the future";
     cluster.kubectl.wait_for_output(condition, CONDITION_TIMEOUT, &read_token, |token| token != early).map(drop)

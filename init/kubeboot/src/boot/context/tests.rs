@@ -96,21 +96,20 @@ fn boot_admins_apply_despite_a_damaged_source() {
 
 #[test]
 fn waiting_node_says_what_it_waits_for_and_the_fix() {
-    let (mut facts, settings) = (sample::facts(), sample::settings());
-    facts.belongs_to_cluster = true;
+    let (mut facts, mut settings) = (sample::facts(), sample::settings());
+    (facts.belongs_to_cluster, settings.node.ip) = (true, Some([10, 0, 2, 99].into()));
     facts.pinned = Some(PinnedIdentity { name: "one".into(), address: [10, 0, 2, 99].into() });
     let timeout = TimeoutError {
         condition: "the node's address".into(),
         waited: REMINDER_INTERVAL,
         last_seen: "eth1 has no address yet".into(),
     };
-    assert_eq!(
-        describe_wait(&preflight::run_checks(&facts, &settings, Role::Init), &timeout),
-        "still waiting for the node's address: this node's address is 10.0.2.99, which no interface has any more. \
-         Fix: give the machine 10.0.2.99 again (a DHCP reservation, or ip=): it is in etcd and in the \
-         certificates"
+    let text = describe_wait(&preflight::run_checks(&facts, &settings, Role::Init), &timeout);
+    assert!(
+        text.starts_with("still waiting for the node's address: node.ip is 10.0.2.99") && text.contains("Fix: "),
+        "{text}"
     );
-    let passed_report = preflight::run_checks(&sample::facts(), &settings, Role::Init);
+    let passed_report = preflight::run_checks(&sample::facts(), &sample::settings(), Role::Init);
     assert_eq!(
         describe_wait(&passed_report, &timeout),
         "still waiting for the node's address: eth1 has no address yet"

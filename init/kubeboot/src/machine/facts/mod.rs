@@ -111,11 +111,10 @@ fn await_address_with(
     let (start, mut first_seen) = (clock::monotonic(), None);
     let mut check_address = |facts: &Facts| {
         let address = facts.node_address(settings).map_err(|problem| problem.to_string())?;
-        let since = *first_seen.get_or_insert_with(clock::monotonic);
+        let now = clock::monotonic();
+        let since = *first_seen.get_or_insert(now);
         match facts.check_network_ready(settings, &address) {
-            Some(not_ready) if !not_ready.may_be_ignored(clock::monotonic().saturating_sub(since)) => {
-                Err(not_ready.to_string())
-            }
+            Some(not_ready) if !not_ready.may_be_ignored(now.saturating_sub(since), now) => Err(not_ready.to_string()),
             _ => Ok(address),
         }
     };

@@ -607,17 +607,13 @@ fn address_that_changes_during_bootstrap_is_pinned_again() {
         let (_folder, root) = create_test_machine();
         let finished = run_boot(&root, NOW, Some(operations));
         let plan = plan::plan_control_plane(&moved, &observe_node_files(&root, &moved), NOW);
-        if root.path(paths::PINNED_SETTINGS).exists() {
-            assert!(plan.is_err_and(|error| error.to_string().contains(paths::NODE_IDENTITY)), "cut at {operations}");
-        } else {
-            let server = kubernetes::format_api_server_url(moved.node.address);
-            PlanExecutor::new(&root, NOW, server, None).run(&plan.unwrap(), |_, _| {}).unwrap();
-            assert_eq!(
-                plan::plan_control_plane(&moved, &observe_node_files(&root, &moved), NOW).unwrap(),
-                [],
-                "cut at {operations}"
-            );
-        }
+        let server = kubernetes::format_api_server_url(moved.node.address);
+        PlanExecutor::new(&root, NOW, server, None).run(&plan.unwrap(), |_, _| {}).unwrap();
+        assert_eq!(
+            plan::plan_control_plane(&moved, &observe_node_files(&root, &moved), NOW).unwrap(),
+            [],
+            "cut at {operations}"
+        );
         if finished {
             break;
         }

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
+use model::cluster_upgrade::RolloutPhase;
 use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
@@ -27,8 +28,8 @@ const MAX_CORRECTIONS: usize = 8;
 pub struct LeaseController {
     /// The Nodes as they were last read, by name.
     nodes: BTreeMap<String, ClusterNode>,
-    /// The number of the rollout for which they were listed.
-    rollout: Option<u64>,
+    /// The number and the phase of the rollout for which they were listed.
+    rollout: Option<(u64, RolloutPhase)>,
     listed_count: usize,
 }
 
@@ -55,7 +56,7 @@ impl LeaseController {
     }
 
     fn read_nodes(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<Vec<ClusterNode>, HostError> {
-        let rollout = object.state.rollout.as_ref().map(|rollout| rollout.number);
+        let rollout = object.state.rollout.as_ref().map(|rollout| (rollout.number, rollout.phase));
         let has_few_leases = object.parse_config().is_ok_and(|config| config.max_unavailable <= MAX_SINGLE_READS);
         let may_remember = rollout == self.rollout && has_few_leases && self.nodes.len() > PAGE_LENGTH;
         if !may_remember || !self.read_next_holders(api, object)? {

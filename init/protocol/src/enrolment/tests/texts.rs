@@ -146,7 +146,7 @@ fn all_reasons() -> Vec<RejectionReason> {
         RejectionReason::OtherCluster,
         RejectionReason::UnsupportedVersion {
             ours: ProtocolVersions::SUPPORTED,
-            theirs: ProtocolVersions { oldest: 3, newest: 4 },
+            theirs: ProtocolVersions { oldest: 4, newest: 5 },
         },
         RejectionReason::NotAControlPlane,
         RejectionReason::NoStatement,

@@ -233,7 +233,8 @@ fn moved_node_gets_its_new_address_unless_it_is_taken() {
         assert_eq!(Attempt::new(machine, 1).run(&mut api), TransactionOutcome::Committed);
     }
     let mut rejoin = |machine: TestMachine| {
-        let outcome = Attempt::start(Admission { consumed_token: None, ..build_admission(machine) }, 1).run(&mut api);
+        let outcome = Attempt::start(Admission { consumed_token: None, is_new: false, ..build_admission(machine) }, 1)
+            .run(&mut api);
         let addresses = api.nodes().iter().map(|node| node.record.address.to_string()).collect::<Vec<_>>();
         (outcome, addresses.join(" "))
     };
@@ -282,7 +283,7 @@ fn pending_node_is_continued_or_replaced_by_its_machine() {
 fn pending_node_neither_changes_its_role_nor_rejoins() {
     let mut other_role = build_admission(("w-1", 1, 1));
     other_role.node.role = NodeRole::ControlPlane;
-    let rejoin = Admission { consumed_token: None, ..build_admission(("w-1", 1, 1)) };
+    let rejoin = Admission { consumed_token: None, is_new: false, ..build_admission(("w-1", 1, 1)) };
     for admission in [other_role, rejoin] {
         let mut api = create_api_with_token(None);
         api.put(&build_pending_node(("w-1", 1, 1)).to_json());
@@ -334,7 +335,7 @@ fn failed_attempt_releases_only_its_own_reservation() {
 fn attempt_with_nothing_to_change_sends_no_more_requests() {
     let mut api = create_api_with_token(None);
     Attempt::new(("w-1", 1, 1), 1).run(&mut api);
-    let same_address = Admission { consumed_token: None, ..build_admission(("w-1", 1, 1)) };
+    let same_address = Admission { consumed_token: None, is_new: false, ..build_admission(("w-1", 1, 1)) };
     let taken_name = build_admission(("w-1", 2, 2));
     for (admission, requests, outcome) in
         [(same_address, 1, TransactionOutcome::Committed), (taken_name, 3, TransactionOutcome::Conflict)]
