@@ -26,10 +26,9 @@ impl Agent<'_> {
             _ => self.api_silent_since = None,
         }
         // An answer without addresses says nothing about where the API servers are, so the known addresses stay.
-        match answer? {
-            Some(record) => self.save_endpoints(&record),
-            None => Ok(()),
-        }
+        answer?.map_or(Ok(()), |record| self.save_endpoints(&record))?;
+        let api = self.api();
+        Ok(self.mesh.as_mut().map_or(Ok(()), |mesh| mesh.seek_nodes(&api))?)
     }
 
     /// Saves the addresses of the API servers. The balancer follows this file.

@@ -3,9 +3,10 @@
 //! not deliver it.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use model::cluster_upgrade::report::ClusterNode;
 use model::plan::record::ApiEndpoints;
 use protocol::admin::key_line::collect_settings_keys;
 use protocol::enrolment::join_attempt::ServerAddress;
@@ -14,6 +15,7 @@ use protocol::mesh::gossip_key_refresh::{GossipKeyRefresh, is_isolated};
 use tracing::info;
 
 use crate::api_client::config_maps::ConfigMapApi;
+use crate::api_client::{ApiClient, ApiError};
 use crate::enrolment::client as enrolment_client;
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
@@ -29,6 +31,9 @@ const SEED_LOOKUP_INTERVAL: Duration = Duration::from_secs(300);
 /// How often to look them up while no member answers.
 const ISOLATED_SEED_LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The mesh takes 16 addresses, and those of the control planes must be among them.
+const MAX_NODE_SEEDS: usize = 9;
+
 /// Starts the mesh and does the agent's tasks for it.
 pub struct MeshController {
     root: SystemRoot,
@@ -36,6 +41,8 @@ pub struct MeshController {
     handle: MeshHandle,
     /// Addresses at which the mesh was told to look for members.
     seeds: Vec<SocketAddr>,
+    /// Further addresses for that, which a control plane knows from the API.
+    node_addresses: Vec<IpAddr>,
     /// Time of the last lookup of the control planes.
     last_seed_lookup: Option<Duration>,
     /// The API servers that [`take_new_endpoints`](Self::take_new_endpoints) returned last.
@@ -56,6 +63,7 @@ impl MeshController {
             this_node: this_node.clone(),
             handle,
             seeds: Vec::new(),
+            node_addresses: Vec::new(),
             last_seed_lookup: None,
             last_endpoints: None,
             publisher: RecordPublisher::default(),
@@ -89,6 +97,22 @@ impl MeshController {
         self.refresh_mesh_key();
     }
 
+    /// On a control plane that no member has contacted: looks for the mesh at some Nodes too. If the only control plane
+    /// has a new address, no other node knows where to look.
+    pub fn seek_nodes(&mut self, api: &ApiClient) -> Result<(), ApiError> {
+        self.node_addresses.clear();
+        if self.this_node.is_control_plane() && !self.handle.status().has_contact {
+            let list = api.get("/api/v1/nodes?limit=100")?;
+            let mut nodes: Vec<_> =
+                list["items"].as_array().into_iter().flatten().map(ClusterNode::from_json).collect();
+            // Those that were alive last come first.
+            nodes.sort_by_key(|node| std::cmp::Reverse(node.heartbeat));
+            self.node_addresses.extend(nodes.iter().filter_map(|node| node.address).take(MAX_NODE_SEEDS));
+            self.last_seed_lookup = None;
+        }
+        Ok(())
+    }
+
     /// See [`RecordPublisher::needs_round`].
     pub fn needs_publishing(&self) -> bool {
         self.publisher.needs_round(&self.handle)
@@ -119,6 +143,7 @@ impl MeshController {
         let own_address = SocketAddr::new(self.this_node.node.address, PORT);
         let addresses =
             self.known_servers().into_iter().flat_map(|server| enrolment_client::resolve_ip_addresses(&server));
+        let addresses = addresses.chain(self.node_addresses.iter().copied());
         let seeds: BTreeSet<SocketAddr> = addresses.map(|address| SocketAddr::new(address, PORT)).collect();
         let seeds: Vec<SocketAddr> = seeds.into_iter().filter(|seed| *seed != own_address).collect();
         // If no name can be resolved, the mesh keeps the previous addresses.

@@ -120,7 +120,8 @@ fn check_quota(cluster: &mut UpgradeCluster) -> Result<()> {
     let error = (100..200).find_map(|number| create_ballast(cluster, number).err()).context("etcd has no limit")?;
     check_contains(&format!("{error:#}"), &["database space exceeded"])?;
     cluster.run(&["status"], 1, &["FAIL etcd-space"])?;
-    cluster.kubectl.run(&["delete", "configmaps", "--selector=ballast", "--wait=false"])?;
+    // The first deletions start the defragmentation, during which a later one may time out.
+    cluster.query(&["delete", "configmaps", "--selector=ballast", "--wait=false"])?;
     let start = Instant::now();
     cluster.query(&["create", "configmap", "room"])?;
     println!("       writes work {} s after the deletion", start.elapsed().as_secs());
