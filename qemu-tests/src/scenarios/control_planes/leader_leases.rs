@@ -47,8 +47,14 @@ pub(super) fn check_leaders_survive_stall(kubectl: &Kubectl, node: &str) -> Resu
     let before = read_leases().collect::<Result<Vec<_>>>()?;
     // This starts the node's privileged pod, which sees the node's processes.
     run_on_node(kubectl, Some(node), &["true"])?;
+    let run = |script: &str| kubectl.exec(&derive_node_pod_name(Some(node)), &["sh", "-ec", script]);
     let stall = format!("pid=$(pidof kube-apiserver); kill -STOP $pid; sleep {STALL_SECONDS}; kill -CONT $pid");
-    kubectl.exec(&derive_node_pod_name(Some(node)), &["sh", "-ec", &stall])?;
+    // The exit status passes through the stalled server, which may drop the stream. So a file tells the result.
+    let stream = run(&format!("{stall}; echo $pid >/stalled"));
+    await_condition("the same API server to continue", || {
+        let result = run("test $(cat /stalled) = $(pidof kube-apiserver)");
+        PollOutcome::from_result(result.with_context(|| format!("the stall ended with {stream:?}")))
+    })?;
     for ((name, before), after) in LEASES.iter().zip(before).zip(read_leases()) {
         let after = after?;
         let now = await_lease(kubectl, name, "to be renewed", |lease| lease.renewed > after.renewed)?;
