@@ -18,6 +18,9 @@ func main() {
 	name, run := "containerd", command.App().Run
 	if filepath.Base(os.Args[0]) == "ctr" {
 		name, run = "ctr", ctr.New().Run
+		if len(os.Args) == 2 && os.Args[1] == "remove-future-containers" {
+			run = removeFutureContainers
+		}
 	}
 	if err := run(ctx, os.Args); err != nil {
 		fmt.Fprintf(os.Stderr, "%s: %v\n", name, err)

@@ -3,12 +3,13 @@
 //!
 //! The agent has one loop in one thread, which runs the tasks of `schedule`. A task runs when `watches` reports a
 //! change of its objects, or when its interval has passed. A task that fails is retried with backoff. The mesh,
-//! discovery, etcd's upkeep, backups, the cluster's upgrade and the server for admins and joining machines have threads of their
-//! own.
+//! discovery, the repair after a step of the clock, etcd's upkeep, backups, the cluster's upgrade and the server for
+//! admins and joining machines have threads of their own.
 
 mod admin_server;
 mod backups;
 pub mod balancer;
+mod clock_repair;
 mod clock_watch;
 mod cluster_upgrade;
 mod endpoints;
@@ -23,7 +24,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clock_watch::{ClockStep, ClockWatch};
+use clock_watch::ClockWatch;
 use kubelet_restart::ReplacedCertificate;
 use model::certificates::expiry::CertificateStatus;
 use model::certificates::{LeafCertificate, ValidityState};
@@ -144,6 +145,7 @@ impl<'a> Agent<'a> {
         if let Err(error) = screen::start_thread(self.root, &self.this_node, &self.api_client) {
             warn!("the screen does not show this node's health: {error}");
         }
+        clock_repair::start_thread(self.root).context("start a thread for the clock")?;
         let mut watch = ClockWatch::new(clock::unix_seconds(), clock::monotonic());
         self.await_etcd_vote(&mut watch, events)?;
         if self.this_node.is_control_plane() {
@@ -175,12 +177,8 @@ impl<'a> Agent<'a> {
             {
                 events.emit(EventKind::Error { command: "agent".to_owned(), message });
             }
-            if let Some(step) = watch.find_step(clock::unix_seconds(), clock::monotonic()) {
+            if watch.find_step(clock::unix_seconds(), clock::monotonic()).is_some() {
                 self.schedule.trigger(schedule::CLOCK_DEPENDENT_TASKS);
-                // It renews a pod's token only when that is old, and one from the future never is.
-                if step == ClockStep::Back {
-                    restart_kubelet("the clock was set back, and pods need new tokens");
-                }
             }
             match self.run_due_tasks(events).map_err(|error| error.to_string()) {
                 Err(message) if logged_error.update(&message) => {

@@ -153,7 +153,22 @@ fn check_clock(cluster: &mut UpgradeCluster) -> Result<()> {
     let rest = cluster.run_on_founder(&["etcd", "delete", "scheduled-2"], 0, &[])?;
     ensure!(!rest.contains("scheduled-2"), "the snapshot stays: {rest}");
     cluster.run_on_founder(&["etcd", "restore", "scheduled-2"], REFUSED, &["has no snapshot"])?;
+    // The kubelet would not probe this pod for five hours, and after its own restart takes it for not ready.
+    let probe = json!({"exec": {"command": ["true"]}, "periodSeconds": 2, "timeoutSeconds": 30});
+    let container =
+        json!({"name": "main", "image": BUSYBOX_IMAGE, "command": ["sleep", "86400"], "readinessProbe": probe});
+    let spec = json!({"nodeName": WORKER, "terminationGracePeriodSeconds": 1, "containers": [container]});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "probed"}, "spec": spec});
+    start_test_pods(&cluster.kubectl, &pod.to_string())?;
+    let read_container =
+        |pod| ["get", "pod", pod, "--output=jsonpath={..containerStatuses[?(@.ready==true)].containerID}"];
+    let (older, probed) = (cluster.query(&read_container("client"))?, cluster.query(&read_container("probed"))?);
     run_on_both(cluster, "date --set '-5 hours'")?;
+    cluster.kubectl.wait_for_output("a new, ready container", CONDITION_TIMEOUT, &read_container("probed"), |id| {
+        !id.is_empty() && id != probed
+    })?;
+    ensure!(cluster.query(&read_container("client"))? == older, "a container from before the steps was replaced");
+    cluster.kubectl.run(&["delete", "pod", "probed"])?;
     let condition = "a token that is not from the future";
     cluster.kubectl.wait_for_output(condition, CONDITION_TIMEOUT, &read_token, |token| token != early).map(drop)
 }
