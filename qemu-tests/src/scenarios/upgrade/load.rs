@@ -5,6 +5,7 @@
 //! a machine would mostly measure how long it waits for the processor that the machines share.
 
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -24,9 +25,13 @@ use crate::wait::{POLL_INTERVAL, PollOutcome, await_condition};
 const RELAY_PORT: u16 = 7446;
 const WRITE_PAUSE: Duration = Duration::from_millis(250);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+/// A longer gap between two writes is reported with its circumstances.
+const GAP_TARGET: Duration = Duration::from_secs(2);
 
 pub(super) struct ApiLoad {
     writer: RepeatedTask<Write>,
+    /// When requests were answered that take the same way, but need no etcd.
+    control: RepeatedTask<Option<Instant>>,
     /// Counts the API servers that are away.
     monitor: RepeatedTask<usize>,
 }
@@ -62,10 +67,12 @@ impl ApiLoad {
     pub(super) fn start(cluster: &UpgradeCluster) -> Result<Self> {
         start_relay(cluster)?;
         let relay = format!("https://{}:{RELAY_PORT}", TestNetwork::machine_address(cluster.spec.network_index));
-        let proxy = cluster.kubectl.start_proxy_through(&relay)?;
+        let proxy = Arc::new(cluster.kubectl.start_proxy_through(&relay)?);
         await_condition("a first write through the balancer", || {
             PollOutcome::from_result(create_config_map(&proxy, 0))
         })?;
+        let (same_proxy, review) = (proxy.clone(), "/apis/authentication.k8s.io/v1/selfsubjectreviews");
+        let ask = move |_| same_proxy.create_object(review, &json!({}), WRITE_TIMEOUT).ok().map(|()| Instant::now());
         let write = move |number| {
             let errors =
                 (0..2).map_while(|_| Some(format!("{:#}", create_config_map(&proxy, number).err()?))).collect();
@@ -74,7 +81,8 @@ impl ApiLoad {
         let is_away = |index: &u8| TcpStream::connect((TestNetwork::machine_address(*index), 6443)).is_err();
         let start_monitor = || RepeatedTask::start(POLL_INTERVAL, move |_| (0..3).filter(is_away).count());
         let monitor = cluster.env.network.run_inside(start_monitor)?;
-        Ok(ApiLoad { writer: RepeatedTask::start(WRITE_PAUSE, write), monitor })
+        let (writer, control) = (RepeatedTask::start(WRITE_PAUSE, write), RepeatedTask::start(2 * WRITE_PAUSE, ask));
+        Ok(ApiLoad { writer, control, monitor })
     }
 
     /// Checks that every object is as it was written, and that no write failed twice.
@@ -86,6 +94,7 @@ impl ApiLoad {
         };
         std::fs::write(cluster.env.folder.join("writer.log"), writes.iter().map(describe).collect::<String>())?;
         let figures = check_figures(&writes);
+        report_long_gaps(&writes, &self.control.stop()?.into_iter().flatten().collect::<Vec<_>>());
         let query = "jsonpath={range .items[*]}<{.metadata.name}={.data.n}>{end}";
         let stored = cluster.query(&["get", "configmaps", "-o", query])?;
         let failed: String = writes.iter().filter(|write| write.errors.len() == 2).map(describe).collect();
@@ -120,6 +129,20 @@ fn create_config_map(proxy: &PortForward, number: usize) -> Result<()> {
     let object = json!({"metadata": {"name": format!("w-{number}")}, "data": {"n": number.to_string()}});
     let created = proxy.create_object("/api/v1/namespaces/default/configmaps", &object, WRITE_TIMEOUT);
     created.or_else(|error| if format!("{error:#}").contains("error: 409") { Ok(()) } else { Err(error) })
+}
+
+/// Tells the gaps in which etcd kept the writer waiting from those in which the way to the API server did.
+fn report_long_gaps(writes: &[Write], answers: &[Instant]) {
+    for pair in writes.windows(2).filter(|pair| pair[1].end - pair[0].end > GAP_TARGET) {
+        let (start, end) = (pair[0].end, pair[1].end);
+        let answered = answers.iter().filter(|time| (start..end).contains(*time)).count();
+        println!(
+            "       a gap of {:.1} s after {:.0} s, with {answered} answers that need no etcd; errors: {:?}",
+            (end - start).as_secs_f64(),
+            (start - writes[0].end).as_secs_f64(),
+            pair[1].errors
+        );
+    }
 }
 
 fn check_figures(writes: &[Write]) -> Result<()> {

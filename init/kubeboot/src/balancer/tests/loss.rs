@@ -1,6 +1,6 @@
 //! Runs three control planes behind the real balancer, each with a real etcd member and a real API server in its own
 //! network namespace. The test disconnects one after the other, as a power cut does: no packet comes back, and no
-//! error says why.
+//! error says why. At last it stops one as an upgrade does.
 
 use std::io::{BufRead, BufReader};
 use std::os::fd::OwnedFd;
@@ -12,6 +12,8 @@ use std::time::Instant;
 use model::paths;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use protocol::balancer::{BalancerView, ServerView};
 use serde_json::json;
 
@@ -51,7 +53,7 @@ fn api_recovers_after_losing_any_of_three_control_planes() {
         std::fs::create_dir_all(root.path("/")).unwrap();
         real::create_founder(&root);
         create_bridge();
-        let planes = [1, 2, 3].map(|number| ControlPlane::start(number, &root, &folder));
+        let mut planes = [1, 2, 3].map(|number| ControlPlane::start(number, &root, &folder));
         let direct = planes.each_ref().map(|plane| plane.create_client(&root));
         let start = Instant::now();
         for (plane, api) in planes.iter().zip(&direct) {
@@ -71,7 +73,7 @@ fn api_recovers_after_losing_any_of_three_control_planes() {
             balancer.set_control_planes(&[1, 2, 3]);
             expect_write(&writer, STEP_TIMEOUT);
             let start = Instant::now();
-            let [reads, writes] = measure_outages(plane, &reader, &writer);
+            let [reads, writes] = measure_outages(|| plane.set_disconnected(true), &reader, &writer, WRITE_TIMEOUT);
             let log = balancer.log_since(start);
             println!("{}", log.join("\n"));
             let closed = format!("connections to {} are closed", build_api_server_address(plane.number));
@@ -94,6 +96,15 @@ fn api_recovers_after_losing_any_of_three_control_planes() {
             direct.iter().for_each(|api| expect_write(api, STEP_TIMEOUT));
             balancer.wait_for_healthy(3);
         }
+        let leader = planes.iter_mut().find(|plane| plane.is_etcd_leader()).expect("etcd has a leader");
+        let client = create_balanced_client();
+        balancer.set_control_planes(&[leader.number]);
+        expect_write(&client, STEP_TIMEOUT);
+        balancer.set_control_planes(&[1, 2, 3]);
+        // This writer waits for each answer, as kubectl does.
+        let [_, writes] = measure_outages(|| leader.stop_in_order(), &client, &client, STEP_TIMEOUT);
+        println!("\nreport: etcd's leader stops as in an upgrade: writes were silent for {writes:.1?} (target 2 s)");
+        assert!(writes <= MAX_OUTAGE, "{writes:?}");
     });
 }
 
@@ -116,7 +127,8 @@ fn find_program(name: &str) -> PathBuf {
 /// A control plane in its own network namespace.
 struct ControlPlane {
     number: u8,
-    _processes: [TestProcess; 2],
+    /// etcd and the API server.
+    processes: [TestProcess; 2],
 }
 
 impl ControlPlane {
@@ -144,7 +156,7 @@ impl ControlPlane {
         });
         let processes = thread.join().unwrap();
         run_ip(&format!("link set plane-{number} master planes up"));
-        ControlPlane { number, _processes: processes }
+        ControlPlane { number, processes }
     }
 
     /// Leaves etcd's timeouts at their defaults, as the manifest does.
@@ -168,8 +180,20 @@ impl ControlPlane {
         let own = [
             "--etcd-servers=http://127.0.0.1:2379".to_owned(),
             format!("--advertise-address={}", format_address(number)),
+            "--shutdown-watch-termination-grace-period=1s".to_owned(),
         ];
         [&own[..], &real::build_api_server_flags(root)].concat()
+    }
+
+    /// Asks the API server to end, and then etcd. A swap allows each 8 s.
+    fn stop_in_order(&mut self) {
+        for TestProcess(child) in self.processes.iter_mut().rev() {
+            kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
+            let has_ended = || child.try_wait().unwrap().ok_or_else(String::new);
+            if wait::wait_until("its end", Duration::from_secs(8), POLL_INTERVAL, has_ended).is_err() {
+                child.kill().unwrap();
+            }
+        }
     }
 
     fn set_disconnected(&self, cut: bool) {
@@ -295,12 +319,17 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Disconnects a control plane, and returns the longest time without a successful read and without a successful write
+/// Takes a control plane away, and returns the longest time without a successful read and without a successful write
 /// through the balancer. The reader keeps its connection and waits for answers, as a kubelet does, so the balancer
 /// has to notice that the machine is gone.
-fn measure_outages(plane: &ControlPlane, reader: &ApiClient, writer: &ApiClient) -> [Duration; 2] {
+fn measure_outages(
+    take_away: impl FnOnce(),
+    reader: &ApiClient,
+    writer: &ApiClient,
+    timeout: Duration,
+) -> [Duration; 2] {
     let read = || reader.get(&format!("{CONFIG_MAPS_PATH}?limit=1")).map(drop).map_err(|error| error.to_string());
-    let requests: [&(dyn Fn() -> Result<(), String> + Sync); 2] = [&read, &|| create_config_map(writer, WRITE_TIMEOUT)];
+    let requests: [&(dyn Fn() -> Result<(), String> + Sync); 2] = [&read, &|| create_config_map(writer, timeout)];
     let (successes, done) = ([(); 2].map(|()| Mutex::new(Vec::new())), AtomicBool::new(false));
     std::thread::scope(|scope| {
         // The scope waits for its threads, so they have to stop after a panic too.
@@ -326,7 +355,7 @@ fn measure_outages(plane: &ControlPlane, reader: &ApiClient, writer: &ApiClient)
             result.unwrap_or_else(|error| panic!("{error}"));
         };
         wait_for_success_after(Instant::now());
-        plane.set_disconnected(true);
+        take_away();
         wait_for_success_after(Instant::now() + OBSERVATION_TIME);
     });
     successes.map(|times| {
