@@ -491,7 +491,7 @@ impl AttackRunner<'_> {
         self.expect_log(
             "a request that is too long",
             connection.source,
-            "its message is 4390 long, expected at most 4389",
+            &format!("its message is {} long, expected at most {}", max_length::REQUEST + 1, max_length::REQUEST),
         );
 
         let mut connection = self.connect();
