@@ -148,9 +148,10 @@ impl Uml {
             "ssl0=fd:0,fd:1".to_owned(),
             "ssl1=null,fd:2".to_owned(),
         ];
+        // `t` turns discards off. The driver splits one into requests of 32 KiB, which takes seconds of a first boot.
         let mut disks: Vec<_> =
             spec.volumes.iter().map(|volume| (&volume.path, if volume.is_writable { "" } else { "r" })).collect();
-        disks.insert(if spec.volumes_first { disks.len() } else { 0 }, (&spec.disk, ""));
+        disks.insert(if spec.volumes_first { disks.len() } else { 0 }, (&spec.disk, "t"));
         for (index, (path, mode)) in disks.into_iter().enumerate() {
             arguments.push(format!("ubd{index}{mode}={}", path.display()));
         }
@@ -298,7 +299,7 @@ mod tests {
         let arguments = build_uml().kernel_arguments(&build_spec()).unwrap().join(" ");
         for part in [
             "mem=2048M initrd=/initrd",
-            "ubd0=/f/disk ubd1r=/f/seed",
+            "ubd0t=/f/disk ubd1r=/f/seed",
             "roothash=ab console=ttyS0 root=/dev/mapper/root \
              ip=10.77.0.10::10.77.0.1:255.255.255.0::vec0:off:10.77.0.1",
             "systemd.set_credential_binary=kubeboot.role:aW5pdA== kubeboot.role=init",
@@ -311,7 +312,7 @@ mod tests {
     fn volumes_first_puts_volumes_before_the_disk() {
         let arguments =
             build_uml().kernel_arguments(&MachineSpec { volumes_first: true, ..build_spec() }).unwrap().join(" ");
-        assert!(arguments.contains("ubd0r=/f/seed ubd1=/f/disk"), "{arguments}");
+        assert!(arguments.contains("ubd0r=/f/seed ubd1t=/f/disk"), "{arguments}");
     }
 
     #[test]
