@@ -24,7 +24,7 @@ use image_builder::release::{
     ReleaseInputs, build_release, pack_os_image, read_clock, render_size_table, write_channel_index,
 };
 use image_builder::sbom::{DebianPackages, list_release_packages, write_sbom};
-use image_builder::signing_keys::SigningKeyName;
+use image_builder::signing_keys::{SigningKeyName, SigningKeyStore};
 use image_builder::tools_tree::{self, ToolsTree};
 use model::release::ReleaseVersion;
 use model::release::signature::KeyId;
@@ -279,7 +279,8 @@ fn run_command(command: Command) -> Result<()> {
             }
         }
         Command::Release { release, output } => {
-            let inputs = release.into();
+            let inputs: ReleaseInputs = release.into();
+            SigningKeyStore::open(&cache)?.check_signer(inputs.signing_key, &inputs.revoked_keys)?;
             let release = announce_work("building the release", || {
                 build_programs(&cache, &inputs, false).and_then(|()| build_release(&cache, &inputs))
             })?;

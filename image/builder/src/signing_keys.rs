@@ -74,7 +74,12 @@ impl SigningKeyStore {
 
     fn complete(self) -> Result<Self> {
         let public_file = self.folder.join(PUBLIC_KEYS_FILE);
-        if self.secret_file.is_some() {
+        if let Some(secret_file) = &self.secret_file {
+            // The value is not shown, because it may be the key.
+            ensure!(
+                secret_file.exists(),
+                "{SECRET_FILE_VARIABLE} names no file. Fix: write the secret to a file, and give that file's path"
+            );
             let key = self.derive_public_key(SigningKeyName::A)?;
             ensure!(
                 self.public_keys()?.lines().any(|line| line.trim() == key),
@@ -119,6 +124,20 @@ impl SigningKeyStore {
             PublicSigningKey::try_from(line.trim().to_owned()).is_ok_and(|key| revoked.contains(&key.id()))
         };
         Ok(self.public_keys()?.split_inclusive('\n').filter(|line| !is_revoked(line)).collect())
+    }
+
+    /// Checks that the pair that signs for `name` is not among the `revoked` ones.
+    ///
+    /// # Errors
+    /// It is, or it can't be read.
+    pub fn check_signer(&self, name: SigningKeyName, revoked: &[KeyId]) -> Result<()> {
+        let id = PublicSigningKey::try_from(self.derive_public_key(name)?).map_err(anyhow::Error::msg)?.id();
+        ensure!(
+            !revoked.contains(&id),
+            "Machines refuse a release that revokes its own key, {id}. Fix: sign with the other one, by --key or \
+             {SECRET_FILE_VARIABLE}"
+        );
+        Ok(())
     }
 
     /// Returns both public keys: the contents of an image's `release-keys` file.
@@ -281,8 +300,19 @@ mod tests {
         let keys = ReleaseKeys::parse(&store.public_keys().unwrap()).unwrap();
         assert_eq!(keys.verify(b"x", &store.sign(SigningKeyName::A, b"x", "").unwrap()), Ok(keys.ids()[1]));
         assert!(open(Some(stranger.secret_key_path(SigningKeyName::A))).unwrap_err().contains("no image would trust"));
+        let secret = fs::read_to_string(own.secret_key_path(SigningKeyName::A)).unwrap();
+        let error = open(Some(secret.clone().into())).unwrap_err();
+        assert!(error.contains("names no file") && secret.lines().all(|line| !error.contains(line)), "{error}");
         assert!(open(None).unwrap_err().contains("has no secret key"));
         assert_eq!(fs::read_dir(public.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn key_signs_no_revocation_of_itself() {
+        let (_folder, _cache, store) = open_test_store();
+        let first = &ReleaseKeys::parse(&store.public_keys().unwrap()).unwrap().ids()[..1];
+        assert!(store.check_signer(SigningKeyName::A, first).unwrap_err().to_string().contains("its own key"));
+        store.check_signer(SigningKeyName::B, first).unwrap();
     }
 
     #[test]

@@ -56,6 +56,14 @@ impl KeyLocation {
         lock.lock().context("Cannot lock the cache")?;
         if old.is_symlink() {
             if let Ok(target) = old.canonicalize() {
+                if self.folder.canonicalize().is_ok_and(|folder| folder == target) {
+                    return Ok(target);
+                }
+                let (used, wanted) = (target.display(), self.folder.display());
+                warn_once(&format!(
+                    "the signing keys in {used} are used, because this cache's images trust them. For others in \
+                     {wanted}, name that folder in {FOLDER_VARIABLE}"
+                ));
                 return Ok(target);
             }
             eprintln!("       the signing keys in {} are gone", fs::read_link(old)?.display());
@@ -89,15 +97,18 @@ impl KeyLocation {
     }
 
     fn keep_old_folder(&self, old: &Path) -> PathBuf {
-        static WARNING: std::sync::Once = std::sync::Once::new();
-        WARNING.call_once(|| {
-            eprintln!(
-                "       the signing keys in {} are used, and stay in the cache, because {} has others. Fix: move them to \
-                 a safe folder, and name it in {FOLDER_VARIABLE}",
-                old.display(),
-                self.folder.display()
-            );
-        });
+        warn_once(&format!(
+            "the signing keys in {} are used, and stay in the cache, because {} has others. Fix: move them to a safe \
+             folder, and name it in {FOLDER_VARIABLE}",
+            old.display(),
+            self.folder.display()
+        ));
         old.to_owned()
     }
+}
+
+/// A build opens the keys several times.
+fn warn_once(text: &str) {
+    static WARNING: std::sync::Once = std::sync::Once::new();
+    WARNING.call_once(|| eprintln!("       {text}"));
 }
