@@ -60,7 +60,9 @@ pub(super) fn check_years(env: &mut TestEnvironment) -> Result<()> {
     }
     ensure!(cluster.query(&list_containers)? == before, "a user's container was restarted");
     await_output(cluster, 0, &["status"], "ok   authorities")?;
-    let status: serde_json::Value = cluster.run(&["status", "--output=json"], 0, &[])?.parse()?;
+    // At its first contact with a node, the client names it on standard error.
+    let output = cluster.run(&["status", "--output=json"], 0, &[])?;
+    let status: serde_json::Value = output.trim_start_matches(|character| character != '{').parse()?;
     let end = status["certificates"][0]["validity"]["not-after"].as_u64().zip(status["now"].as_u64());
     ensure!(end.is_some_and(|(end, now)| end > now + 15 * 365 * 86400), "the worker's authority ends at {end:?}");
     Ok(())
