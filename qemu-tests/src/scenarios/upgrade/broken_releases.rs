@@ -5,7 +5,7 @@ use model::token::NodeRole;
 use serde_json::json;
 
 use crate::oci::BUSYBOX_IMAGE;
-use crate::scenario::{OUTPUT_TIMEOUT, TestEnvironment, check_contains};
+use crate::scenario::{OUTPUT_TIMEOUT, TestEnvironment};
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
 use crate::scenarios::upgrade::join_failures;
 use crate::scenarios::upgrade::test_releases::{Fault, build_release, describe_build};
@@ -34,7 +34,8 @@ const NODE_FAULTS: [Fault; 9] = [
     fault("bin/kubelet", r#"exec $REAL "$@" --config=/etc/hosts"#, "kubelet keeps failing"),
     fault("bin/kubelet", r#"exec $REAL "$@" --cpu-manager-policy=static"#, "kubelet keeps failing"),
     fault("bin/containerd", "exec $REAL --config /etc/hosts", "containerd keeps failing"),
-    fault("bin/runc", r#"case "$*" in *" create "*) exit 1; esac; exec $REAL "$@""#, "new-pod"),
+    // CoreDNS runs on the worker too. Its third failure comes at about the time of the timeout.
+    fault("bin/runc", r#"case "$*" in *" create "*) exit 1; esac; exec $REAL "$@""#, "new-pod|coredns keeps failing"),
     fault("cni/bin/bridge", r#"[ $CNI_COMMAND != ADD ] && exec $REAL"#, "new-pod"),
     fault("bin/kube-proxy", UNKNOWN_FLAG, "kube-proxy keeps failing"),
     // The program runs and calls itself healthy, but no packet of a pod reaches a Service.
@@ -149,9 +150,10 @@ pub(super) fn check_condemnation(cluster: &mut UpgradeCluster, build: u32, fault
     let status = cluster.await_status("the status", |_| true)?;
     let verdict = status.table.history.last().context("the history is empty")?;
     println!("       {}: {:.150}", fault.program, verdict.reason);
-    check_contains(&verdict.reason, &[fault.verdict])?;
+    let reason = fault.verdict.split('|').find(|reason| verdict.reason.contains(reason));
+    let reason = reason.with_context(|| format!("expected {:?}, found:\n{}", fault.verdict, verdict.reason))?;
     ensure!(status.active.digest == before.digest, "expected {before:?}, found {:?}", status.active);
     ensure!(flags.contains(&"--reboot") || containers == cluster.describe_pods(false)?, "a container was restarted");
     cluster.machine.console().wait_for_text(&format!("{} condemned", verdict.version), OUTPUT_TIMEOUT)?;
-    cluster.run(&["upgrade", &release], REFUSED, &["condemned: ", fault.verdict]).map(drop)
+    cluster.run(&["upgrade", &release], REFUSED, &["condemned: ", reason]).map(drop)
 }

@@ -17,7 +17,7 @@ pub(super) struct Fault {
     pub(super) program: &'static str,
     /// The shell script in its place. `$REAL` is the program itself, and `$BUSYBOX` has the usual tools.
     pub(super) script: &'static str,
-    /// What the verdict must say.
+    /// What the verdict must say. If two symptoms race, `|` separates them.
     pub(super) verdict: &'static str,
 }
 
