@@ -123,6 +123,10 @@ pub trait Machine: Send {
     /// The process can't be killed.
     fn cut_power(&mut self) -> Result<()>;
 
+    /// Gives the machine most of the host's processor that it shares with others, or its usual part again. Two boots
+    /// can be compared only if neither waits for its neighbours.
+    fn set_preferred(&self, _is_preferred: bool) {}
+
     /// Returns how the host reaches port 6443 of the machine.
     fn api_endpoint(&self) -> ApiEndpoint;
 }

@@ -85,20 +85,24 @@ pub(super) fn check_worker_join(
 ) -> Result<FounderAndWorker> {
     let start = Instant::now();
     let machine = env.start_machine(founder_spec)?;
+    machine.set_preferred(true);
     let founder = env.await_ready(machine)?;
     let kubectl = &founder.kubectl;
     let founder_duration = start.elapsed();
+    founder.machine.set_preferred(false);
     let token = read_console_token(&*founder.machine)?;
     let start = Instant::now();
     spec.credentials = vec![("kubeboot.token".into(), token.into_bytes())];
     // Without an address, the worker has to find its cluster on the network.
     spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.join="));
     let mut worker = env.start_machine(spec.clone())?;
+    worker.set_preferred(true);
     // Like the founder, the worker is timed by its own report. To poll with kubectl would slow it down, and would notice
     // its node up to a whole interval late.
     let ready = report_channel::wait_for_event(worker.report(), "the worker to be Ready", READY_TIMEOUT, |event| {
         matches!(event, EventKind::Phase { name } if name == "node-ready").then(|| start.elapsed())
     });
+    worker.set_preferred(false);
     let result = ready.with_context(|| take_last_lines(&worker.console().text(), 30)).and_then(|worker_duration| {
         await_node_ready(kubectl, WORKER, &*worker)?;
         let (founder_seconds, worker_seconds) = (founder_duration.as_secs_f64(), worker_duration.as_secs_f64());

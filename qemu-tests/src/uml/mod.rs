@@ -193,6 +193,12 @@ struct UmlMachine {
 }
 
 impl Machine for UmlMachine {
+    fn set_preferred(&self, is_preferred: bool) {
+        if let Some(Err(error)) = self.processor.as_ref().map(|processor| processor.set_preferred(is_preferred)) {
+            println!("       the machine keeps its part of the processor: {error}");
+        }
+    }
+
     fn console(&self) -> &Transcript {
         &self.console
     }

@@ -42,6 +42,14 @@ impl ReservedProcessor {
         change_machines(|machines| machines.push((kernel, load)))?;
         Ok(reservation)
     }
+
+    /// Sets the weight of the machine's session to three times that of another, or back. See autogroups in sched(7).
+    ///
+    /// # Errors
+    /// The host's kernel has no autogroups, or the machine has stopped.
+    pub fn set_preferred(&self, is_preferred: bool) -> std::io::Result<()> {
+        fs::write(format!("/proc/{}/autogroup", self.0), if is_preferred { "-5" } else { "0" })
+    }
 }
 
 impl Drop for ReservedProcessor {
