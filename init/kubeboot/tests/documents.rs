@@ -12,7 +12,7 @@ use model::facts::ports;
 use model::kubernetes::addons::coredns::FAILOVER_SECONDS;
 use model::preflight::{CHECKS, Severity};
 use model::settings::file_policy::SERVICES_BY_FOLDER;
-use model::settings::keys::{KEYS, ValueType};
+use model::settings::keys::{KEYS, Scope, ValueType};
 use model::settings::{EtcFile, validate_inputs};
 use model::sources::{RawSources, SecretBytes, UserDataVolume, parse_sources};
 
@@ -139,6 +139,7 @@ fn render_settings_document() -> String {
          On the kernel command line, write a setting as `kubeboot.KEY=VALUE`. In TOML, and in a cloud-config below\n\
          `kubeboot:`, write `node.ip` as it is, or as `ip` in the group `node`.\n\
          [install.md](install.md#where-settings-come-from) lists the sources of settings and their order.\n\
+         They count at a machine's first boot. [The cluster's settings](cluster-settings.md) change them later.\n\
          `kubeboot.reset=ID` is not a setting: it [resets the machine](operations.md#starting-over).\n",
     );
     for key in KEYS {
@@ -148,6 +149,13 @@ fn render_settings_document() -> String {
             ValueType::Lines => "a list; on the command line the key is repeated",
             ValueType::Map => "a map; on one line `name=value`, separated by commas",
             ValueType::MapOfLists => "a map of lists; on one line `name=value`, separated by commas",
+            ValueType::Pairs => "a map, or a list of `name=value`; on the command line the key is repeated",
+            ValueType::Document(_) => "a group of keys, or a YAML text; on the command line also `KEY.FIELD=VALUE`",
+        };
+        let scope = match key.scope {
+            Scope::Cluster => "the cluster, as its founder was told",
+            Scope::Node => "each node",
+            Scope::ControlPlane => "each control plane",
         };
         let example = match key.example {
             example if example.starts_with('(') => example.to_owned(),
@@ -155,8 +163,9 @@ fn render_settings_document() -> String {
         };
         let _ = write!(
             text,
-            "\n## {}\n{}\n\n- expected: {}\n- form: {form}\n- default: {}\n- example: {example}\n",
-            key.name, key.doc, key.expected, key.default
+            "\n## {}\n{}\n\n- expected: {}\n- form: {form}\n- default: {}\n- example: {example}\n\
+             - scope: {scope}\n- later change: {}\n",
+            key.name, key.doc, key.expected, key.default, key.effect
         );
     }
     text

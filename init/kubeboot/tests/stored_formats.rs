@@ -37,7 +37,10 @@ const WITHOUT_SAMPLE: [(&str, &[&str]); 4] = [
             "azure-custom-data",
         ],
     ),
-    ("a marker or a number", &["was-ready", "was-restored", "is-a-copy", "reset", "cordoned", "boots", "dhcp-by-mac"]),
+    (
+        "a marker or a number",
+        &["was-ready", "was-restored", "is-a-copy", "reset", "cordoned", "boots", "dhcp-by-mac", "manifests-applied"],
+    ),
     ("a public format with tests of its own", &["seed", "releases"]),
     ("a copy", &["slots-copy.json"]),
 ];

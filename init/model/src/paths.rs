@@ -67,6 +67,8 @@ pub const LISTED_ADMINS: &str = "/var/lib/kubeboot/listed-admins";
 /// The cluster's signed statement about this worker, which admins check: its node key, its role, and when the
 /// statement ends. It is not secret. Format: [`crate::certificates::statement`].
 pub const WORKER_STATEMENT: &str = "/var/lib/kubeboot/statement";
+/// Marks that the founder is done with the setting `manifests`. It has the last error if not all were accepted.
+pub const MANIFESTS_APPLIED: &str = "/var/lib/kubeboot/manifests-applied";
 /// Asks the initrd to remove all state at the next boot.
 pub const RESET_REQUEST: &str = "/var/lib/kubeboot/reset";
 /// Bind-mounted over `/etc/kubernetes` at boot.

@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
 use crate::certificates::UnixSeconds;
+use crate::settings::RegistrySettings;
 
 /// Returns the host that serves the registry of this name.
 pub fn resolve_registry_host(name: &str) -> &str {
@@ -29,6 +30,16 @@ pub struct RegistryEndpoint {
 }
 
 impl RegistryEndpoint {
+    /// Parses a URL that may have its login in the setting `registry.credentials`.
+    pub fn with_login(url: &str, settings: &RegistrySettings) -> Self {
+        let mut endpoint = RegistryEndpoint::parse(url);
+        let find_host = |url: &str| url.rsplit("://").next().and_then(|rest| rest.split('/').next()).map(str::to_owned);
+        let login = settings.credentials.iter().find(|(registry, _)| find_host(registry) == find_host(&endpoint.url));
+        endpoint.authorization =
+            endpoint.authorization.or(login.map(|(_, login)| format!("Basic {}", STANDARD.encode(login))));
+        endpoint
+    }
+
     pub fn parse(url: &str) -> Self {
         let (scheme, rest) = url.split_once("://").unwrap_or(("https", url));
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));

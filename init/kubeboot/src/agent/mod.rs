@@ -40,7 +40,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::boot::health;
-use crate::cluster::{dns, reconcile};
+use crate::cluster::{dns, manifests, reconcile};
 use crate::discovery::service::DuplicateClusterWarning;
 use crate::machine::event_log::EventWriter;
 use crate::mesh::controller::MeshController;
@@ -109,6 +109,8 @@ struct Agent<'a> {
     has_asked_for_record: bool,
     /// The nodes between which a replica of CoreDNS was last asked to move.
     tried_dns_move: Option<(String, serde_json::Value)>,
+    /// How often the setting `manifests` could not be applied.
+    manifest_attempts: u32,
 }
 
 impl<'a> Agent<'a> {
@@ -130,6 +132,7 @@ impl<'a> Agent<'a> {
             replaced_certificate: None,
             has_asked_for_record: false,
             tried_dns_move: None,
+            manifest_attempts: 0,
         })
     }
 
@@ -243,6 +246,10 @@ impl<'a> Agent<'a> {
             AgentTask::NodeLabels => {
                 reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.settings)
                     .map_err(HostError::from)
+            }
+            AgentTask::Manifests => {
+                manifests::apply_manifests(self.root, self.this_node.list_manifests(), &mut self.manifest_attempts)
+                    .map(|()| true)
             }
             AgentTask::AdmissionPolicies => {
                 reconcile::ensure_policies(&self.api()).map(|()| true).map_err(HostError::from)

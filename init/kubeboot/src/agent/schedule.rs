@@ -28,6 +28,8 @@ pub enum AgentTask {
     AdmissionPolicies,
     Enrolment,
     NodeLabels,
+    /// Applies the objects of the setting `manifests`, once.
+    Manifests,
     /// Records the admins of this machine's settings in the cluster.
     Admins,
     /// Keeps removed machines locked out, even if somebody changes the objects that reject them.
@@ -62,6 +64,7 @@ const CONTROL_PLANE_TASKS: &[(AgentTask, Duration)] = &[
     (AgentTask::NodeCount, RESYNC_INTERVAL),
     (AgentTask::DnsReplicas, RESYNC_INTERVAL),
     (AgentTask::NameServers, LOCAL_INTERVAL),
+    (AgentTask::Manifests, RESYNC_INTERVAL),
 ];
 /// The tasks of a worker. They change no objects of the cluster but its own pods.
 const WORKER_TASKS: &[(AgentTask, Duration)] = &[

@@ -37,7 +37,7 @@ pub use reporter::{BootReporter, CommandError};
 
 use crate::etcd::{self, snapshots};
 use crate::machine::event_log::EventWriter;
-use crate::machine::{mounts, os};
+use crate::machine::{mounts, os, sysctls};
 use crate::node::node_files;
 use crate::sources::late_volumes;
 use crate::sys::error::{Context, HostError};
@@ -48,10 +48,6 @@ use crate::{discovery, node, sources};
 #[derive(Debug, clap::Args)]
 pub struct Args {}
 
-/// How long systemd-networkd may take to restart.
-const NETWORKD_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long systemd may take to load kernel modules and to apply kernel settings.
-const KERNEL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a founder listens for an existing cluster of its seed.
 const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -80,7 +76,8 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     };
     let settings = &config.settings;
     configure_event_device(root, reporter, settings.report.as_deref());
-    configure_operating_system(root, reporter, &settings.os);
+    configure_operating_system(root, reporter, &settings.combine_os_settings());
+    sysctls::apply_sysctls(root, &settings.programs.sysctls).iter().for_each(|problem| reporter.note(problem));
     let Some(role) = check_role(&config)? else {
         systemd::notify_status("no role was given: asking on the console");
         start_unit(reporter, "kubeboot-console.service");
@@ -196,25 +193,7 @@ fn mount_kubernetes_directories(root: &SystemRoot) -> Result<(), CommandError> {
 }
 
 fn configure_operating_system(root: &SystemRoot, reporter: &mut BootReporter, settings: &model::settings::OsSettings) {
-    let applied = os::apply_os_settings(root, settings);
-    for error in &applied.errors {
-        reporter.note(error);
-    }
-    for unit in applied.units_to_restart {
-        let result = match unit {
-            // Until systemd-networkd has restarted, the state that it reports for its links is outdated.
-            os::NETWORKD_SERVICE => systemd::restart_unit_if_running_and_wait(unit, NETWORKD_TIMEOUT),
-            // These must take effect before the kubelet and containerd start.
-            os::MODULES_LOAD_SERVICE | os::SYSCTL_SERVICE => systemd::restart_unit(unit, KERNEL_TIMEOUT),
-            unit => systemd::restart_unit_if_running(unit),
-        };
-        if let Err(error) = result {
-            reporter.note(&format!("{unit} was not restarted for its new configuration: {error}"));
-        }
-    }
-    for problem in os::find_ineffective_sysctls(root, settings) {
-        reporter.note(&format!("write_files: {problem}"));
-    }
+    os::configure_system(root, settings).iter().for_each(|problem| reporter.note(problem));
 }
 
 /// Compares the desired state with the machine, and executes the steps that are missing.

@@ -4,6 +4,7 @@
 pub mod dns;
 pub mod health_checks;
 pub mod maintenance;
+pub mod manifests;
 pub mod node_removal;
 pub mod probe;
 pub mod reconcile;

@@ -3,12 +3,13 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use model::settings::file_policy::{self, parse_sysctls};
 use model::settings::{EtcFile, OsSettings, is_host};
 
-use crate::sys::files;
 use crate::sys::root::SystemRoot;
+use crate::sys::{files, systemd};
 
 /// Drop-in that sets the time servers (timesyncd.conf(5)).
 const TIMESYNCD_CONFIG: &str = "/run/systemd/timesyncd.conf.d/50-kubeboot.conf";
@@ -22,6 +23,10 @@ pub const SYSCTL_SERVICE: &str = "systemd-sysctl.service";
 const NETWORKD_CONFIG_DIR: &str = "/run/systemd/network";
 /// The paths that this boot has written, in JSON. A new machine may get other settings before it pins them.
 const WRITTEN_FILES: &str = "/run/kubeboot/os-files.json";
+
+const TIMESYNCD_SERVICE: &str = "systemd-timesyncd.service";
+/// How long systemd may take to restart systemd-networkd, to load kernel modules, or to apply kernel settings.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of kernel settings per file that are compared with the kernel's values.
 const MAX_CHECKED_SYSCTLS: usize = 1000;
@@ -39,6 +44,23 @@ pub struct OsChanges {
     pub units_to_restart: Vec<&'static str>,
 }
 
+/// Applies the settings, and lets the services read them. Returns a message for each that has no effect.
+pub fn configure_system(root: &SystemRoot, settings: &OsSettings) -> Vec<String> {
+    let OsChanges { mut errors, units_to_restart, .. } = apply_os_settings(root, settings);
+    for unit in units_to_restart {
+        let result = match unit {
+            // Until systemd-networkd has restarted, the state that it reports for its links is outdated.
+            NETWORKD_SERVICE => systemd::restart_unit_if_running_and_wait(unit, RESTART_TIMEOUT),
+            // These must take effect before the kubelet and containerd start.
+            MODULES_LOAD_SERVICE | SYSCTL_SERVICE => systemd::restart_unit(unit, RESTART_TIMEOUT),
+            unit => systemd::restart_unit_if_running(unit),
+        };
+        errors.extend(result.err().map(|error| format!("{unit} was not restarted for its new configuration: {error}")));
+    }
+    errors.extend(find_ineffective_sysctls(root, settings).iter().map(|problem| format!("write_files: {problem}")));
+    errors
+}
+
 /// Writes the files, time servers and networks that the settings name, in place of those of an earlier call.
 pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
     let record = std::fs::read(root.path(WRITTEN_FILES)).unwrap_or_default();
@@ -47,10 +69,10 @@ pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
         .into_iter()
         .partition(|path| !is_wanted(root, os, path) && std::fs::remove_file(root.path(path)).is_ok());
     let mut changes = write_os_files(root, os);
-    if removed.iter().any(|path| path.starts_with(NETWORKD_CONFIG_DIR))
-        && !changes.units_to_restart.contains(&NETWORKD_SERVICE)
-    {
-        changes.units_to_restart.push(NETWORKD_SERVICE);
+    for (start, unit) in [(NETWORKD_CONFIG_DIR, NETWORKD_SERVICE), (TIMESYNCD_CONFIG, TIMESYNCD_SERVICE)] {
+        if removed.iter().any(|path| path.starts_with(start)) && !changes.units_to_restart.contains(&unit) {
+            changes.units_to_restart.push(unit);
+        }
     }
     let paths: std::collections::BTreeSet<_> = kept.iter().chain(&changes.written).collect();
     let saved = create_parent_directories(root, Path::new(WRITTEN_FILES))
@@ -84,7 +106,7 @@ fn write_os_files(root: &SystemRoot, os: &OsSettings) -> OsChanges {
     let servers: Vec<&str> = os.ntp_servers.iter().map(String::as_str).filter(|server| is_host(server)).collect();
     if !servers.is_empty() {
         let text = format!("[Time]\nNTP={}\n", servers.join(" "));
-        write_service_config(&mut changes, root, TIMESYNCD_CONFIG, &text, "systemd-timesyncd.service");
+        write_service_config(&mut changes, root, TIMESYNCD_CONFIG, &text, TIMESYNCD_SERVICE);
     }
     for network in &os.network {
         // The name comes from `/var` and may be a path. `../system/…` would create a systemd unit, and a `.link`

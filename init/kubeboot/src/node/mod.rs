@@ -29,7 +29,7 @@ use crate::sys::root::SystemRoot;
 
 /// The kubeconfig of the administrator whom RBAC can't lock out. It works from bootstrap on, before any role
 /// binding exists.
-const SUPER_ADMIN_KUBECONFIG: &str = "/etc/kubernetes/super-admin.conf";
+pub const SUPER_ADMIN_KUBECONFIG: &str = "/etc/kubernetes/super-admin.conf";
 
 /// A configured node.
 #[derive(Debug, Clone)]
@@ -102,6 +102,11 @@ impl ThisNode {
     /// Returns whether this node runs a control plane.
     pub fn is_control_plane(&self) -> bool {
         self.settings.role != Some(Role::Worker)
+    }
+
+    /// Returns the texts of the setting `manifests`, if this node is the one to apply them.
+    pub fn list_manifests(&self) -> &[String] {
+        if self.settings.role == Some(Role::Init) { &self.settings.programs.manifests } else { &[] }
     }
 
     /// Returns what the health checks expect of this node. `boot_id` is the ID of this boot.

@@ -30,7 +30,8 @@ pub fn open_artifact(root: &SystemRoot, settings: &Settings, reference: &str) ->
     let mirrors = settings.registry.mirrors.get(host).into_iter().flatten().cloned();
     let user_info = &authority[..authority.len() - host.len()];
     for endpoint in mirrors.chain([format!("https://{user_info}{}", resolve_registry_host(host))]) {
-        let RegistryEndpoint { api_root, authorization, .. } = RegistryEndpoint::parse(&endpoint);
+        let RegistryEndpoint { api_root, authorization, .. } =
+            RegistryEndpoint::with_login(&endpoint, &settings.registry);
         let url = format!("{api_root}/{name}/manifests/{tag}");
         let mut download = ReleaseDownload::new(root, settings, &url, RANGE_TIMEOUT)?;
         download.client.login = Some(RegistryLogin { basic: authorization, bearer: None });

@@ -191,7 +191,8 @@ fn render_registry_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
         }
         hosts.push_str(&ca);
         let mut seen = BTreeSet::new();
-        let mirrors = registry.mirrors.get(name).into_iter().flatten().map(|url| RegistryEndpoint::parse(url));
+        let mirrors =
+            registry.mirrors.get(name).into_iter().flatten().map(|url| RegistryEndpoint::with_login(url, registry));
         // A table that appears twice would make containerd ignore the whole file.
         hosts
             .extend(mirrors.filter(|mirror| seen.insert(mirror.url.clone())).map(|mirror| render_mirror(&mirror, &ca)));

@@ -1,12 +1,15 @@
 //! Configuration of the kubelet (`kubelet.config.k8s.io/v1beta1`, KubeletConfiguration).
 
-use serde_json::{Value, json};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Map, Value, json};
 
 use crate::certificates::profile::KUBELET_SERVING_FILES;
 use crate::kubernetes::static_pods::CIPHER_SUITES;
-use crate::kubernetes::{RenderContext, RenderedFile, select_dns_address, yaml};
+use crate::kubernetes::{RenderContext, RenderedFile, customize_config, select_dns_address, yaml};
 use crate::node_removal::SHUTDOWN_GRACE_SECONDS;
 use crate::paths;
+use crate::settings::Settings;
 
 /// Directory for FlexVolume plugins. The default directory is on the read-only root file system.
 pub const VOLUME_PLUGIN_DIR: &str = "/var/lib/kubelet/volume-plugins";
@@ -14,23 +17,45 @@ pub const VOLUME_PLUGIN_DIR: &str = "/var/lib/kubelet/volume-plugins";
 /// With the threshold of evictions, this is what preflight demands of a worker.
 const RESERVED_MEMORY: &str = "300Mi";
 
+/// The first line of a configuration whose own `systemReserved` hides [`RenderContext::reserves_memory`].
+const RESERVE_COMMENT: &str = "# reserves memory: ";
+
+/// The kubelet finds the logins for registries in `.docker/config.json` below its home.
+const HOME: &str = paths::RENDERED_CONFIG;
+pub const LOGINS_DIRECTORY: &str = "/run/kubeboot/config/.docker";
+
+/// The files in which the kubelet assigns processors and memory to containers. It refuses to start with those of
+/// another policy.
+pub const ASSIGNMENT_FILES: [&str; 2] = ["/var/lib/kubelet/cpu_manager_state", "/var/lib/kubelet/memory_manager_state"];
+
 /// Returns whether a rendered configuration has [`RenderContext::reserves_memory`].
 pub fn reserves_memory(config: &str) -> bool {
+    if let Some(rest) = config.strip_prefix(RESERVE_COMMENT) {
+        return rest.starts_with("true");
+    }
     serde_saphyr::from_str::<Value>(config).is_ok_and(|config| config["systemReserved"]["memory"] == RESERVED_MEMORY)
 }
 
-/// Renders the configuration file and the flags.
+/// Renders the configuration file, the flags, and the logins for registries.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
-    vec![
-        RenderedFile::private(
-            format!("{}/kubelet.yaml", paths::RENDERED_CONFIG),
-            yaml::to_string(&build_config(context)),
-        ),
-        RenderedFile::new(
-            format!("{}/kubelet.env", paths::RENDERED_CONFIG),
-            format!("KUBELET_ARGS={}\n", build_arguments(context)),
-        ),
-    ]
+    let (settings, directory) = (context.settings, paths::RENDERED_CONFIG);
+    let mut config = yaml::to_string(&customize_config(build_config(context), settings, &settings.programs.kubelet));
+    if settings.programs.kubelet.contains_key("systemReserved") {
+        config.insert_str(0, &format!("{RESERVE_COMMENT}{}\n", context.reserves_memory));
+    }
+    let mut files = vec![RenderedFile::private(format!("{directory}/kubelet.yaml"), config)];
+    let mut environment = format!("KUBELET_ARGS={}\n", build_arguments(context));
+    if !settings.registry.credentials.is_empty() {
+        environment += &format!("HOME={HOME}\n");
+        files.push(RenderedFile::private(format!("{LOGINS_DIRECTORY}/config.json"), render_logins(settings)));
+    }
+    files.push(RenderedFile::new(format!("{directory}/kubelet.env"), environment));
+    files
+}
+
+fn render_logins(settings: &Settings) -> String {
+    let encode = |(registry, login): (&String, &String)| (registry.clone(), json!({"auth": STANDARD.encode(login)}));
+    json!({"auths": settings.registry.credentials.iter().map(encode).collect::<Map<_, _>>()}).to_string()
 }
 
 /// Returns the flags that have no equivalent in the configuration file. The systemd unit passes them on, split at
@@ -41,6 +66,9 @@ fn build_arguments(context: &RenderContext<'_>) -> String {
         format!("--hostname-override={}", context.node.name),
         format!("--node-ip={}", context.node.address),
     ];
+    if context.settings.programs.has_external_cloud_provider() {
+        arguments.push("--cloud-provider=external".to_owned());
+    }
     let labels: Vec<String> = select_own_labels(context).map(|(key, value)| format!("{key}={value}")).collect();
     if !labels.is_empty() {
         arguments.push(format!("--node-labels={}", labels.join(",")));
@@ -81,14 +109,12 @@ fn is_subdomain(domain: &str, parent: &str) -> bool {
 
 /// Returns the labels of the settings that a worker cannot set on its Node: NodeRestriction reserves them for
 /// cluster admins.
-pub fn find_restricted_labels(settings: &crate::settings::Settings) -> Vec<&str> {
-    settings
-        .node
-        .labels
-        .keys()
-        .map(String::as_str)
-        .filter(|key| !is_custom_label(key) && !is_allowed_kubernetes_label(key))
-        .collect()
+pub fn find_restricted_labels(settings: &Settings) -> Vec<&str> {
+    settings.node.labels.keys().map(String::as_str).filter(|key| is_restricted_label(key)).collect()
+}
+
+pub fn is_restricted_label(key: &str) -> bool {
+    !is_custom_label(key) && !is_allowed_kubernetes_label(key)
 }
 
 fn build_config(context: &RenderContext<'_>) -> Value {
@@ -149,12 +175,13 @@ fn build_config(context: &RenderContext<'_>) -> Value {
 
 /// Parses the taints of the setting `node.taints`, each `key[=value]:Effect`.
 fn parse_taints(context: &RenderContext<'_>) -> Vec<Value> {
-    let parse_taint = |text: &String| {
-        let (key, effect) = text.rsplit_once(':')?;
-        let (key, value) = key.split_once('=').unwrap_or((key, ""));
-        Some(json!({"key": key, "value": value, "effect": effect}))
-    };
-    context.settings.node.taints.iter().filter_map(parse_taint).collect()
+    context.settings.node.taints.iter().filter_map(|text| parse_taint(text)).collect()
+}
+
+pub fn parse_taint(text: &str) -> Option<Value> {
+    let (key, effect) = text.rsplit_once(':')?;
+    let (key, value) = key.split_once('=').unwrap_or((key, ""));
+    Some(json!({"key": key, "value": value, "effect": effect}))
 }
 
 #[cfg(test)]

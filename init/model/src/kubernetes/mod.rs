@@ -18,9 +18,13 @@ pub mod yaml;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use serde_json::{Value, json};
+
 use crate::etcd::Membership;
 use crate::plan::record::NodeIdentity;
 use crate::release::ReleaseVersion;
+use crate::settings::owned::drop_owned_fields;
+use crate::settings::programs::{Document, merge_values};
 use crate::settings::{Role, Settings};
 
 /// The API server's port.
@@ -91,7 +95,20 @@ pub fn list_config_directories(context: &RenderContext<'_>) -> Vec<(String, u32)
         (crate::paths::MANIFESTS.to_owned(), 0o700),
     ];
     directories.extend(containerd::list_registry_directories(context).into_iter().map(|path| (path, 0o755)));
+    if !context.settings.registry.credentials.is_empty() {
+        directories.push((kubelet::LOGINS_DIRECTORY.to_owned(), 0o700));
+    }
     directories
+}
+
+/// Lays the setting `feature-gates`, and then a program's own fields, over kubeboot's configuration of that program.
+fn customize_config(mut config: Value, settings: &Settings, fields: &Document) -> Value {
+    let fields = drop_owned_fields(config["kind"].as_str().unwrap_or_default(), fields);
+    if !settings.programs.feature_gates.is_empty() {
+        merge_values(&mut config, &json!({"featureGates": settings.programs.feature_gates}));
+    }
+    merge_values(&mut config, &fields);
+    config
 }
 
 /// Renders all files that boot writes, in the order in which to write them: first what the container runtime
@@ -100,7 +117,7 @@ pub fn list_config_directories(context: &RenderContext<'_>) -> Vec<(String, u32)
 pub fn render_boot_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
     let mut files = render_runtime_files(context);
     if context.is_control_plane() {
-        files.extend(policies::render_files());
+        files.extend(policies::render_files(&context.settings.api));
     }
     files.extend(network::render_files(context));
     files.extend(firewall::render_files(context));

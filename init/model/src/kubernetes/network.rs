@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::kubernetes::{RenderContext, RenderedFile, format_endpoint, yaml};
+use crate::kubernetes::{RenderContext, RenderedFile, customize_config, format_endpoint, yaml};
 use crate::paths;
 use crate::settings::{Cidr, KubeProxyMode, NetworkBackend};
 
@@ -55,7 +55,9 @@ fn build_flannel_config(context: &RenderContext<'_>) -> Value {
 /// Returns the KubeProxyConfiguration (`kubeproxy.config.k8s.io/v1alpha1`).
 fn build_kube_proxy_config(context: &RenderContext<'_>) -> Value {
     let unspecified = if context.node.address.is_ipv4() { "0.0.0.0" } else { "::" };
-    json!({
+    let (settings, all_addresses) = (context.settings, unspecified.parse().unwrap_or(context.node.address));
+    let metrics = if settings.programs.exposes_metrics() { all_addresses } else { context.loopback_address() };
+    let config = json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
         "mode": "nftables",
@@ -66,10 +68,11 @@ fn build_kube_proxy_config(context: &RenderContext<'_>) -> Value {
         "enableProfiling": false,
         // Also covers Services that were created before the API server denied external IPs.
         "featureGates": {"AllowServiceExternalIPs": false},
-        "healthzBindAddress": format_endpoint(unspecified.parse().unwrap_or(context.node.address), 10256),
+        "healthzBindAddress": format_endpoint(all_addresses, 10256),
         "hostnameOverride": context.node.name,
-        "metricsBindAddress": format_endpoint(context.loopback_address(), 10249),
-    })
+        "metricsBindAddress": format_endpoint(metrics, 10249),
+    });
+    customize_config(config, settings, &settings.programs.kube_proxy)
 }
 
 /// Returns how many bytes the tunnel adds to a packet between pods on different nodes: the headers of Ethernet,

@@ -4,6 +4,9 @@
 use serde_json::{Value, json};
 
 use crate::kubernetes::{RenderedFile, yaml};
+use crate::settings::ApiSettings;
+use crate::settings::owned::drop_owned_fields;
+use crate::settings::programs::{Document, merge_values};
 
 /// Directory of these files, mounted into the API server's pod.
 pub const DIRECTORY: &str = "/run/kubeboot/config/apiserver";
@@ -15,11 +18,18 @@ pub const ADMISSION_PATH: &str = "/run/kubeboot/config/apiserver/admission.yaml"
 pub const AUTHENTICATION_PATH: &str = "/run/kubeboot/config/apiserver/authentication.yaml";
 
 /// Renders all files.
-pub fn render_files() -> Vec<RenderedFile> {
+pub fn render_files(settings: &ApiSettings) -> Vec<RenderedFile> {
+    let mut audit = Value::from(settings.audit_policy.clone());
+    match settings.audit_policy.is_empty() {
+        true => audit = build_audit_policy(),
+        false => merge_values(&mut audit, &json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy"})),
+    }
+    let mut authentication = build_authentication_config();
+    merge_values(&mut authentication, &drop_owned_fields("AuthenticationConfiguration", &settings.authentication));
     [
-        (AUDIT_PATH, build_audit_policy()),
-        (ADMISSION_PATH, build_admission_config()),
-        (AUTHENTICATION_PATH, build_authentication_config()),
+        (AUDIT_PATH, audit),
+        (ADMISSION_PATH, build_admission_config(&settings.pod_security)),
+        (AUTHENTICATION_PATH, authentication),
     ]
     .map(|(path, value)| RenderedFile::private(path, yaml::to_string(&value)))
     .into()
@@ -66,8 +76,8 @@ fn build_audit_policy() -> Value {
 /// `baseline`. Without it, anybody who can create pods in any namespace could mount a control plane's disk. The
 /// label `pod-security.kubernetes.io/enforce` exempts a namespace, and a role within a namespace does not allow
 /// setting it.
-fn build_admission_config() -> Value {
-    json!({
+fn build_admission_config(fields: &Document) -> Value {
+    let mut config = json!({
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "AdmissionConfiguration",
         "plugins": [{
@@ -83,10 +93,19 @@ fn build_admission_config() -> Value {
                     "warn": "baseline",
                     "warn-version": "latest",
                 },
-                "exemptions": {"usernames": [], "runtimeClasses": [], "namespaces": ["kube-system"]},
+                "exemptions": {"usernames": [], "runtimeClasses": [], "namespaces": []},
             },
         }],
-    })
+    });
+    let pod_security = &mut config["plugins"][0]["configuration"];
+    merge_values(pod_security, &fields.clone().into());
+    // The API server refuses a name that occurs twice.
+    if let Some(Value::Array(exempt)) = pod_security.pointer_mut("/exemptions/namespaces")
+        && !exempt.contains(&json!("kube-system"))
+    {
+        exempt.push(json!("kube-system"));
+    }
+    config
 }
 
 /// Returns the AuthenticationConfiguration. It allows only health checks without credentials (KEP-4633).

@@ -7,6 +7,7 @@ use zeroize::Zeroizing;
 use crate::settings::redaction::redact_name;
 use crate::settings::{EtcFile, NetworkdFile, Origin, SettingError, SettingWarning, Source};
 use crate::sources::RemoteFile;
+use crate::sources::tree::DocumentNode;
 
 /// Maximum length of the list of what was not applied, in characters.
 const MAX_NOT_APPLIED_LENGTH: usize = 200;
@@ -20,6 +21,8 @@ pub enum InputValue {
     List(Vec<String>),
     /// A map from names to their texts.
     Map(BTreeMap<String, Vec<String>>),
+    /// A part of a configuration file.
+    Document(DocumentNode),
 }
 
 impl InputValue {
@@ -31,6 +34,7 @@ impl InputValue {
             InputValue::Map(map) => {
                 map.iter().flat_map(|(name, texts)| std::iter::once(name).chain(texts)).map(String::as_str).collect()
             }
+            InputValue::Document(node) => node.list_texts(),
         }
     }
 }

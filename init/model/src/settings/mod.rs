@@ -10,12 +10,15 @@ pub mod founder_keys;
 mod inputs;
 pub mod keys;
 mod origin;
+pub mod owned;
 pub mod pinned;
 pub mod platform;
+pub mod programs;
 pub mod redaction;
 pub mod shared;
 mod spelling;
 pub mod syntax;
+mod upstream;
 mod validate;
 
 use std::collections::BTreeMap;
@@ -45,7 +48,7 @@ pub enum Role {
     Worker,
 }
 
-/// Every validated setting. The token is a secret and kept apart, so that this value can be logged and pinned.
+/// Every validated setting. The token is kept apart, because it is never pinned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Settings {
@@ -89,6 +92,11 @@ pub struct Settings {
     pub egress: EgressSettings,
     /// `addons`: names of the add-ons to keep applied, in order; default `["coredns"]`.
     pub addons: Vec<String>,
+    #[serde(flatten)]
+    pub programs: programs::ProgramSettings,
+    /// The digest of what the cluster's settings have laid over these. Pinned settings have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<crate::release::manifest::Digest>,
     /// Settings of the operating system, from cloud-config keys outside `kubeboot:`.
     pub os: OsSettings,
 }
@@ -114,8 +122,25 @@ impl Default for Settings {
             registry: RegistrySettings::default(),
             egress: EgressSettings::default(),
             addons: vec!["coredns".to_owned()],
+            programs: programs::ProgramSettings::default(),
+            revision: None,
             os: OsSettings::default(),
         }
+    }
+}
+
+impl Settings {
+    /// Returns the settings of the operating system together with `time.servers` and `kernel.modules`.
+    pub fn combine_os_settings(&self) -> OsSettings {
+        let (mut os, programs) = (self.os.clone(), &self.programs);
+        if !programs.time_servers.is_empty() {
+            os.ntp_servers.clone_from(&programs.time_servers);
+        }
+        if !programs.modules.is_empty() {
+            let (path, text) = ("/etc/modules-load.d/kubeboot-settings.conf", programs.modules.join("\n") + "\n");
+            os.write_files.push(EtcFile { path: path.to_owned(), mode: 0o644, contents: text.into_bytes() });
+        }
+        os
     }
 }
 
@@ -162,6 +187,14 @@ pub struct NodeSettings {
 pub struct ApiSettings {
     /// `api.extra-sans`: further names and addresses in the API server's certificate.
     pub extra_sans: Vec<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub extra_args: programs::Flags,
+    #[serde(default, skip_serializing_if = "programs::Document::is_empty")]
+    pub authentication: programs::Document,
+    #[serde(default, skip_serializing_if = "programs::Document::is_empty")]
+    pub audit_policy: programs::Document,
+    #[serde(default, skip_serializing_if = "programs::Document::is_empty")]
+    pub pod_security: programs::Document,
 }
 
 /// `network.*`
@@ -209,6 +242,9 @@ pub struct RegistrySettings {
     pub mirrors: BTreeMap<String, Vec<String>>,
     /// `registry.extra-cas`: PEM certificates trusted for registries.
     pub extra_cas: Vec<String>,
+    /// `registry.credentials`: registry → `user:password`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub credentials: BTreeMap<String, String>,
 }
 
 /// Proxies for outgoing HTTP.

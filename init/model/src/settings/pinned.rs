@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
-use crate::settings::{Origin, Settings, Source, ValidatedSettings, quote_input};
+use crate::settings::{Origin, Settings, Source, ValidatedSettings, keys, quote_input};
 use crate::sources::network::is_same_network;
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
@@ -121,9 +121,7 @@ pub fn find_differences(
     let (pinned_values, new_values) = (flatten_settings(&pinned.settings), flatten_settings(now));
     origins
         .iter()
-        .filter(|(key, origin)| {
-            key.as_str() != crate::settings::keys::TOKEN_KEY && find_unpinned_key(key, origin).is_none()
-        })
+        .filter(|(key, origin)| key.as_str() != keys::TOKEN_KEY && find_unpinned_key(key, origin).is_none())
         .filter(|(key, _)| *key != "os.network" || !is_same_network(&pinned.settings.os.network, &now.os.network))
         .filter_map(|(key, origin)| {
             let [pinned, now] =
@@ -143,12 +141,15 @@ pub fn find_differences(
         .collect()
 }
 
-/// Removes the passwords of URLs from a key's value, so that it can be shown.
+/// Removes passwords from a key's value, so that it can be shown.
 pub fn mask_passwords(key: &str, value: Value) -> Value {
-    if !crate::settings::keys::URL_KEYS.contains(&key) {
+    // A manifest may be a Secret.
+    let is_secret = key == keys::CREDENTIALS_KEY || key == "manifests";
+    if !is_secret && !keys::URL_KEYS.contains(&key) {
         return value;
     }
     match value {
+        Value::String(_) if is_secret => "***".into(),
         Value::String(text) => Value::String(crate::settings::mask_url_credentials(&text)),
         Value::Array(items) => items.into_iter().map(|item| mask_passwords(key, item)).collect(),
         Value::Object(map) => map.into_iter().map(|(name, item)| (name, mask_passwords(key, item))).collect(),
@@ -162,19 +163,22 @@ pub fn flatten_settings(settings: &Settings) -> BTreeMap<String, Value> {
     let Ok(Value::Object(top)) = serde_json::to_value(settings) else { return out };
     for (name, value) in top {
         match value {
-            Value::Object(group) => out.extend(group.into_iter().map(|(key, value)| (format!("{name}.{key}"), value))),
+            Value::Object(group) if keys::find_key(&name).is_none() => {
+                out.extend(group.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)));
+            }
             value => {
                 out.insert(name, value);
             }
         }
     }
+    out.remove("revision");
     if let Some(subnet) = out.remove("node.ip-subnet") {
         out.insert("node.ip".to_owned(), subnet);
     }
     out
 }
 
-fn format_value(value: &Value) -> String {
+pub fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "unset".to_owned(),
         Value::String(text) => quote_input(text),

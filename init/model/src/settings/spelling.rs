@@ -9,7 +9,7 @@ pub fn normalize_spellings(inputs: &mut Inputs) {
     inputs.os.ntp_servers.iter_mut().for_each(|(_, servers)| normalize_hosts(servers));
     for (key, given) in &mut inputs.values {
         match (*key, &mut given.value) {
-            ("join" | "api.extra-sans", InputValue::List(hosts)) => normalize_hosts(hosts),
+            ("join" | "api.extra-sans" | "time.servers", InputValue::List(hosts)) => normalize_hosts(hosts),
             ("cluster.dns-domain", InputValue::Text(domain)) => **domain = normalize_host(domain),
             ("registry.mirrors", InputValue::Map(mirrors)) => {
                 for (host, urls) in std::mem::take(mirrors) {

@@ -135,6 +135,12 @@ pub fn url_has_credentials(url: &str) -> bool {
     mask_url_credentials(url) != url
 }
 
+/// A registry as Docker's `config.json` names it, perhaps with a wildcard or a path, and `user:password` for it.
+pub fn is_registry_login(registry: &str, login: &str) -> bool {
+    let host = registry.split_once("://").map_or(registry, |(_, rest)| rest).split('/').next().unwrap_or_default();
+    is_host(&host.replace('*', "a").to_ascii_lowercase()) && login.contains(':') && !login.contains(char::is_control)
+}
+
 /// An entry of `no-proxy`.
 pub fn is_no_proxy_entry(text: &str) -> bool {
     let name = text.strip_prefix("*.").or_else(|| text.strip_prefix('.')).unwrap_or(text);

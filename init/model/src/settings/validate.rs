@@ -1,5 +1,7 @@
 //! Turns merged inputs into settings: validates every value and collects every error.
 
+mod programs;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -13,8 +15,8 @@ use crate::settings::keys::{self, SettingKey, ValueType};
 use crate::settings::platform::{MetadataAccess, MetadataServiceMode};
 use crate::settings::redaction::{contains_private_key, contains_token};
 use crate::settings::{
-    ApiSettings, Cidr, ClusterSettings, EgressSettings, Inputs, KubeProxyMode, NetworkBackend, NetworkSettings,
-    NodeSettings, Origin, OsFragment, OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, syntax,
+    Cidr, ClusterSettings, EgressSettings, Inputs, KubeProxyMode, NetworkBackend, NetworkSettings, NodeSettings,
+    Origin, OsFragment, OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, syntax,
 };
 use crate::token::{Token, TokenKind};
 use crate::upgrade::source::VolumeFile;
@@ -58,6 +60,10 @@ pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<Sett
     let token = validator.parse_token();
     let settings = validator.parse_settings();
     validator.check_related_keys(&settings, token.as_ref());
+    if let Some(name) = validator.single_text(keys::CREDENTIALS_SECRET_KEY) {
+        let expected = "it only in the cluster's settings. A first boot takes registry.credentials";
+        validator.add_error(keys::CREDENTIALS_SECRET_KEY, &name, expected);
+    }
     let mut warnings = inputs.warnings;
     for file in &inputs.remote_files {
         let text = format!("{} was not downloaded, so its contents are not checked", quote_input(file.path()));
@@ -78,6 +84,15 @@ pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<Sett
         let text =
             "every pod can read the kernel command line, and the token on it; a systemd credential is a better place";
         warnings.push(SettingWarning { origin, text: text.to_owned() });
+    }
+    let origin = validator.origin(keys::CREDENTIALS_KEY);
+    if origin.source == Source::KernelCommandLine {
+        let text = "every pod can read the kernel command line, and the passwords of registry.credentials on it";
+        warnings.push(SettingWarning { origin, text: text.to_owned() });
+    }
+    if !settings.programs.manifests.is_empty() && settings.role.is_some_and(|role| role != Role::Init) {
+        let text = "manifests are not applied, because only a founder does that".to_owned();
+        warnings.push(SettingWarning { origin: validator.origin("manifests"), text });
     }
     for (key, url) in [("http-proxy", &settings.egress.http_proxy), ("https-proxy", &settings.egress.https_proxy)] {
         if url.as_deref().is_some_and(syntax::url_has_credentials) {
@@ -106,7 +121,7 @@ pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<Sett
 }
 
 /// Keeps the first [`MAX_REPORTED`] errors, and adds one that says how many more there are.
-fn limit_errors(mut problems: Vec<SettingError>) -> Vec<SettingError> {
+pub(super) fn limit_errors(mut problems: Vec<SettingError>) -> Vec<SettingError> {
     if let Some(more) = problems.len().checked_sub(MAX_REPORTED).filter(|more| *more > 0) {
         let origin = problems[MAX_REPORTED].origin.clone();
         problems.truncate(MAX_REPORTED);
@@ -137,8 +152,10 @@ pub fn validate_stored_settings(settings: &Settings) -> Result<(), Vec<SettingEr
     settings.log_level.retain(|entry| !entry.splitn(2, '=').all(syntax::is_dns_name));
     let values = crate::settings::pinned::flatten_settings(&settings).into_iter().filter(|(_, value)| !value.is_null());
     let values = values.filter_map(|(name, value)| {
-        // ssh keys and certificates are only data wherever they are used.
-        let key = keys::find_key(&name).filter(|key| key.value_type != ValueType::Lines)?;
+        // ssh keys and certificates are only data wherever they are used. Upstream's names differ between releases.
+        let is_upstream = name.ends_with(".extra-args") || name == "feature-gates";
+        let is_data = |key: &SettingKey| matches!(key.value_type, ValueType::Lines | ValueType::Document(_));
+        let key = keys::find_key(&name).filter(|key| !is_data(key) && !is_upstream)?;
         let value = match &value {
             serde_json::Value::Array(items) => InputValue::List(items.iter().map(text).collect()),
             serde_json::Value::Object(map) => {
@@ -179,7 +196,7 @@ impl Validator {
                 .map(|_| self.parse_choice(MetadataServiceMode::KEY, &MetadataServiceMode::CHOICES)),
             cluster: self.parse_cluster(),
             node: self.parse_node(),
-            api: ApiSettings { extra_sans: self.parse_list("api.extra-sans", syntax::is_san) },
+            api: self.parse_api(),
             network: self.parse_network(),
             proxy_mode: self
                 .parse_choice("proxy.mode", &[("nftables", KubeProxyMode::Nftables), ("none", KubeProxyMode::None)]),
@@ -190,6 +207,8 @@ impl Validator {
                 no_proxy: self.parse_list("no-proxy", syntax::is_no_proxy_entry),
             },
             addons: self.parse_addons(),
+            programs: self.parse_programs(),
+            revision: None,
             os: OsSettings::default(),
         }
     }
@@ -197,7 +216,9 @@ impl Validator {
     /// Rejects a token under another key. It would be published as a node name, a label or a host to look up.
     fn reject_misplaced_tokens(&mut self) {
         let find_misplaced = |(key, value): (&&'static str, &SourcedValue)| {
-            let is_misplaced = *key != keys::TOKEN_KEY && value.value.texts().into_iter().any(contains_token);
+            // A manifest may hand a token to an autoscaler, and a password may look like one.
+            let may_be_secret = [keys::TOKEN_KEY, keys::CREDENTIALS_KEY, "manifests"].contains(key);
+            let is_misplaced = !may_be_secret && value.value.texts().into_iter().any(contains_token);
             is_misplaced.then(|| (*key, value.origin.clone()))
         };
         for (key, origin) in self.values.iter().filter_map(find_misplaced).collect::<Vec<_>>() {
@@ -445,6 +466,7 @@ impl Validator {
         RegistrySettings {
             mirrors: self.parse_map("registry.mirrors", |host, url| syntax::is_host(host) && syntax::is_url(url)),
             extra_cas: self.parse_list("registry.extra-cas", syntax::is_pem_certificate),
+            credentials: self.parse_credentials(),
         }
     }
 
@@ -592,5 +614,7 @@ fn keep_last_values(map: BTreeMap<String, Vec<String>>) -> BTreeMap<String, Stri
     map.into_iter().filter_map(|(name, mut values)| Some((name, values.pop()?))).collect()
 }
 
+#[cfg(test)]
+mod program_tests;
 #[cfg(test)]
 mod tests;

@@ -42,7 +42,7 @@ pub fn parse_command_line(line: &[u8]) -> Fragment {
             (Some((_, node)), Some(ValueType::List | ValueType::Map | ValueType::MapOfLists)) => {
                 append_items(node, value)
             }
-            (Some((_, node)), Some(ValueType::Lines)) => push_item(node, value),
+            (Some((_, node)), Some(ValueType::Lines | ValueType::Pairs)) => push_item(node, value),
             (Some((_, node)), _) => *node = DocumentNode::from_text(value),
             (None, _) => settings.push((name, DocumentNode::from_text(value))),
         }

@@ -37,7 +37,7 @@ pub fn render_toml<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Z
     ));
     for (name, mut values) in settings {
         let value = match keys::find_key(&name).map(|key| key.value_type) {
-            Some(ValueType::Lines) => Value::Array(values.into_iter().map(Value::String).collect()),
+            Some(ValueType::Lines | ValueType::Pairs) => Value::Array(values.into_iter().map(Value::String).collect()),
             Some(ValueType::List | ValueType::Map | ValueType::MapOfLists) => Value::String(values.join(",")),
             _ => Value::String(values.pop().unwrap_or_default()),
         };

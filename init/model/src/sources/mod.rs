@@ -14,9 +14,9 @@ mod metadata;
 mod mime;
 pub(crate) mod network;
 pub mod reset;
-mod schema;
+pub(crate) mod schema;
 mod source_files;
-mod tree;
+pub(crate) mod tree;
 mod user_data;
 mod volume;
 

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 use crate::settings::keys::{self, SettingKey, ValueType};
 use crate::settings::{Fragment, InputValue, Origin, SettingError, SourcedValue, mask_url_credentials, quote_input};
 use crate::sources::reset;
-use crate::sources::tree::{DocumentNode, DocumentValue};
+use crate::sources::tree::{DocumentNode, DocumentValue, parse_yaml};
 
 /// Adds the settings in `node`, a map, to the fragment. Nested names are joined by dots.
 pub fn read_settings(fragment: &mut Fragment, node: &DocumentNode) {
@@ -49,6 +49,7 @@ pub fn read_setting(fragment: &mut Fragment, name: &str, node: &DocumentNode) {
     match keys::find_key(keys::resolve_former_name(name)) {
         Some(key) => read_key(fragment, key, node),
         None if keys::is_group(name) => read_group(fragment, name, node),
+        None if let Some((key, field)) = split_document_field(name) => read_field(fragment, key, field, node),
         None if name == reset::RESET_KEY => {
             let origin = Origin::at_line(&fragment.source, node.line);
             let expected =
@@ -69,10 +70,34 @@ pub fn read_setting(fragment: &mut Fragment, name: &str, node: &DocumentNode) {
     }
 }
 
+/// Splits a name such as `kubelet.config.maxPods` into its setting and its field.
+fn split_document_field(name: &str) -> Option<(&'static SettingKey, &str)> {
+    let mut documents = keys::KEYS.iter().filter(|key| matches!(key.value_type, ValueType::Document(_)));
+    documents.find_map(|key| Some((key, name.strip_prefix(key.name)?.strip_prefix('.')?)))
+}
+
+/// Adds one field to a document. The rest of a dotted `field` is one name, as in `evictionHard.memory.available`.
+fn read_field(fragment: &mut Fragment, key: &'static SettingKey, field: &str, node: &DocumentNode) {
+    let empty = || DocumentNode { line: node.line, value: DocumentValue::Map(Vec::new()) };
+    let origin = Origin::at_line(&fragment.source, node.line);
+    let given =
+        fragment.values.entry(key.name).or_insert(SourcedValue { origin, value: InputValue::Document(empty()) });
+    let InputValue::Document(DocumentNode { value: DocumentValue::Map(entries), .. }) = &mut given.value else {
+        return;
+    };
+    let Some((outer, inner)) = field.split_once('.') else { return entries.push((field.to_owned(), node.clone())) };
+    let entry = (inner.to_owned(), node.clone());
+    match entries.iter_mut().find(|(name, _)| name == outer) {
+        Some((_, DocumentNode { value: DocumentValue::Map(entries), .. })) => entries.push(entry),
+        _ => entries.push((outer.to_owned(), DocumentNode { value: DocumentValue::Map(vec![entry]), ..empty() })),
+    }
+}
+
 /// Reads a setting's value. An empty value counts as not given, because tools write an unset variable like that.
 fn read_key(fragment: &mut Fragment, key: &'static SettingKey, node: &DocumentNode) {
     if node.value == DocumentValue::Null
-        || key.value_type == ValueType::Text && node.as_text().is_some_and(|text| text.trim().is_empty())
+        || matches!(key.value_type, ValueType::Text | ValueType::Document(_))
+            && node.as_text().is_some_and(|text| text.trim().is_empty())
     {
         return;
     }
@@ -135,7 +160,58 @@ fn parse_value(value_type: ValueType, node: &DocumentNode) -> Result<InputValue,
             }
             Ok(InputValue::Map(map))
         }
+        (ValueType::Pairs, _) => {
+            let mut pairs = BTreeMap::new();
+            collect_pairs("", node, &mut pairs).map(|()| InputValue::Map(pairs))
+        }
+        (ValueType::Document(_), DocumentValue::Map(_)) => Ok(InputValue::Document(node.clone())),
+        (ValueType::Document(_), DocumentValue::Text(text)) => match parse_yaml(text) {
+            Ok(document) if matches!(document.value, DocumentValue::Map(_)) => {
+                Ok(InputValue::Document(move_to_line(document, node.line)))
+            }
+            Ok(other) => Err(InvalidValue { line: node.line, actual: other.kind().to_owned() }),
+            Err(error) => {
+                let actual = format!("invalid YAML at its line {}: {}", error.line.unwrap_or(1), error.message);
+                Err(InvalidValue { line: node.line, actual })
+            }
+        },
         _ => Err(invalid(node)),
+    }
+}
+
+/// The lines of a document within a text are not those of the file.
+fn move_to_line(node: DocumentNode, line: Option<u32>) -> DocumentNode {
+    let value = match node.value {
+        DocumentValue::List(items) => DocumentValue::List(items.into_iter().map(|it| move_to_line(it, line)).collect()),
+        DocumentValue::Map(entries) => {
+            DocumentValue::Map(entries.into_iter().map(|(name, it)| (name, move_to_line(it, line))).collect())
+        }
+        other => other,
+    };
+    DocumentNode { line, value }
+}
+
+/// Reads pairs whose texts may be passwords. TOML makes groups of a name with dots, so their names are joined again.
+fn collect_pairs(
+    name: &str,
+    node: &DocumentNode,
+    pairs: &mut BTreeMap<String, Vec<String>>,
+) -> Result<(), InvalidValue> {
+    let invalid = |actual: &str| InvalidValue { line: node.line, actual: actual.to_owned() };
+    let (name, text) = match (&node.value, name) {
+        (DocumentValue::Map(entries), _) => {
+            let join = |inner: &String| if name.is_empty() { inner.clone() } else { format!("{name}.{inner}") };
+            return entries.iter().try_for_each(|(inner, node)| collect_pairs(&join(inner), node, pairs));
+        }
+        (_, "") if node.is_empty() => return Ok(()),
+        (DocumentValue::List(items), "") => return items.iter().try_for_each(|item| collect_pairs("", item, pairs)),
+        (DocumentValue::Text(text), "") => text.split_once('=').ok_or_else(|| invalid("an entry without `=`"))?,
+        (DocumentValue::Text(text), name) => (name, text.as_str()),
+        _ => return Err(invalid(node.kind())),
+    };
+    match pairs.insert(name.trim().to_owned(), vec![text.trim().to_owned()]) {
+        Some(_) => Err(invalid(&format!("{} twice", quote_input(name)))),
+        None => Ok(()),
     }
 }
 

@@ -100,6 +100,17 @@ impl DocumentNode {
         }
     }
 
+    /// Returns every text in the value, including names.
+    pub fn list_texts(&self) -> Vec<&str> {
+        match &self.value {
+            DocumentValue::List(items) => items.iter().flat_map(Self::list_texts).collect(),
+            DocumentValue::Map(entries) => {
+                entries.iter().flat_map(|(name, node)| [vec![name.as_str()], node.list_texts()].concat()).collect()
+            }
+            _ => self.as_text().into_iter().collect(),
+        }
+    }
+
     /// Returns a name that occurs twice in the same map, and its line.
     fn find_duplicate_key(&self) -> Option<(&str, Option<u32>)> {
         match &self.value {

@@ -26,6 +26,7 @@ use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
 use crate::cluster::health_checks::HealthObserver;
+use crate::cluster::manifests;
 use crate::node::ThisNode;
 use crate::release::{releases, slot_table};
 use crate::sys::root::SystemRoot;
@@ -210,6 +211,7 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         server: this_node.api_server_url(),
     });
     status.problems.extend(describe_newer_addons(&this_node.settings.addons));
+    status.problems.extend(manifests::describe_problem(root, this_node.list_manifests()));
     let mut is_api_silent = false;
     match HealthObserver::new(root, this_node) {
         Ok(mut observer) => {

@@ -27,7 +27,7 @@ pub fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Value> {
         build_cluster_role_binding(),
         build_config_map(settings, inputs.has_name_servers),
         build_service(settings),
-        build_deployment(inputs.node_count),
+        build_deployment(settings, inputs.node_count),
     ]
 }
 
@@ -124,7 +124,14 @@ fn build_service(settings: &Settings) -> Value {
     })
 }
 
-fn build_deployment(node_count: usize) -> Value {
+fn build_deployment(settings: &Settings, node_count: usize) -> Value {
+    let mut pod = build_pod_spec();
+    // The cloud-controller-manager that removes this taint may need DNS.
+    if let (true, Value::Array(tolerations)) =
+        (settings.programs.has_external_cloud_provider(), &mut pod["tolerations"])
+    {
+        tolerations.push(json!({"key": "node.cloudprovider.kubernetes.io/uninitialized", "operator": "Exists"}));
+    }
     json!({
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -135,7 +142,7 @@ fn build_deployment(node_count: usize) -> Value {
             // A lone replica stays until its successor is ready.
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": usize::from(node_count > 1)}},
             "selector": {"matchLabels": {"k8s-app": "kube-dns"}},
-            "template": {"metadata": {"labels": {"k8s-app": "kube-dns"}}, "spec": build_pod_spec()},
+            "template": {"metadata": {"labels": {"k8s-app": "kube-dns"}}, "spec": pod},
         },
     })
 }

@@ -1,5 +1,9 @@
 //! The static pod of kube-apiserver (`kube-apiserver --help`; kubeadm's `phases/controlplane/manifests.go`).
 
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use crate::hex::encode_hex;
 use crate::kubernetes::containerd::build_proxy_variables;
 use crate::kubernetes::static_pods::{CIPHER_SUITES, Mount, Probes, StaticPod};
 use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, encryption, format_endpoint, policies};
@@ -27,12 +31,17 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
     if context.has_host_ca_certs {
         mounts.push(Mount::directory("ca-certs", "/etc/ssl/certs"));
     }
+    let mut annotations =
+        vec![("kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint", format_endpoint(address, API_PORT))];
+    let api = &context.settings.api;
+    let policies = [&api.authentication, &api.audit_policy, &api.pod_security];
+    // Other policies make another pod, because the API server reads two of them only when it starts.
+    if policies.iter().any(|policy| !policy.is_empty()) {
+        annotations.push(("kubeboot.local/policies", encode_hex(&Sha256::digest(json!(policies).to_string())[..8])));
+    }
     StaticPod {
         name: NAME,
-        annotations: vec![(
-            "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint",
-            format_endpoint(address, API_PORT),
-        )],
+        annotations,
         flags: [build_flags(context), build_hardening_flags()].concat(),
         cpu_request: "250m",
         // With etcd, CoreDNS and the kubelet's reserve, this is what preflight demands of a control plane. The kubelet

@@ -29,6 +29,10 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
     let (address, loopback) = (context.node.address, context.loopback_address());
     let (client_url, peer_url) = (url(address, CLIENT_PORT), url(address, PEER_PORT));
     let pki = |file: &str| format!("/etc/kubernetes/pki/etcd/{file}");
+    let mut metrics_urls = format!("http://{}", format_endpoint(loopback, METRICS_PORT));
+    if context.settings.programs.exposes_metrics() {
+        metrics_urls += &format!(",http://{}", format_endpoint(address, METRICS_PORT));
+    }
     let flags = vec![
         ("advertise-client-urls", client_url.clone()),
         ("cert-file", pki("server.crt")),
@@ -42,7 +46,7 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
         ("initial-cluster-token", context.cluster_id.to_owned()),
         ("key-file", pki("server.key")),
         ("listen-client-urls", format!("{},{client_url}", url(loopback, CLIENT_PORT))),
-        ("listen-metrics-urls", format!("http://{}", format_endpoint(loopback, METRICS_PORT))),
+        ("listen-metrics-urls", metrics_urls),
         ("listen-peer-urls", peer_url),
         ("name", context.node.name.clone()),
         ("peer-cert-file", pki("peer.crt")),

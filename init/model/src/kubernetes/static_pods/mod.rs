@@ -12,6 +12,7 @@
 mod apiserver;
 mod controller_manager;
 mod etcd;
+mod flags;
 mod scheduler;
 
 pub use controller_manager::NODE_MONITOR_GRACE_SECONDS;
@@ -162,12 +163,10 @@ impl StaticPod {
     }
 
     fn container(&self, context: &RenderContext<'_>, mounts: &[&Mount]) -> Value {
-        let mut flags = self.flags.clone();
-        let emulated = context.emulated_version.filter(|_| self.name != etcd::NAME);
-        flags.extend(emulated.map(|version| ("emulated-version", version.format_minor())));
-        flags.sort();
+        let flags = flags::combine_flags(context, self.name, &self.flags);
         let program = [format!("{}/bin/{}", self.locate_release(context), self.name)];
-        let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
+        // The kubelet replaces `$(NAME)` in a command, and makes one dollar sign of two.
+        let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}").replace('$', "$$"));
         let mut requests = json!({"cpu": self.cpu_request});
         if let Some(memory) = self.memory_request {
             requests["memory"] = json!(memory);

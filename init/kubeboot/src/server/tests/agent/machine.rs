@@ -149,7 +149,7 @@ fn prepare_root(root: &SystemRoot, this_node: &ThisNode) {
     node_files::write_rendered_files(
         root,
         &renewal::build_render_context(root, this_node),
-        &kubernetes::policies::render_files(),
+        &kubernetes::policies::render_files(&Default::default()),
     )
     .unwrap();
     renewal::write_boot_manifests(root, this_node).unwrap();
