@@ -1,11 +1,12 @@
 //! kubeboot turns the machine that boots it into a Kubernetes node.
 //!
-//! [`cli`] parses the command line, and runs an admin's command or one of three programs:
+//! [`cli`] parses the command line, and runs an admin's command or one of four programs:
 //! - [`boot`] runs once. It mounts a [`release`], reads the settings from [`sources`] and the facts of the [`machine`],
 //!   and writes the files of the [`node`]. A machine that joins first asks a control plane, through [`enrolment`].
 //! - [`agent`] runs as long as the node does. It starts the [`server`], the [`mesh`] and [`discovery`], maintains
 //!   [`etcd`], the [`cluster`] and certificates ([`renewal`]), and leads the cluster's [`upgrade`].
 //! - [`supervisor`] swaps this machine's release and judges its trial.
+//! - [`reconfigure`] tries other settings on the running node.
 //!
 //! The [`server`] admits machines through [`enrolment`], and passes admins' requests to [`admin`]. A request for an
 //! upgrade only changes the slot table, from which the supervisor takes its orders. The [`api_client`] talks to API
@@ -27,6 +28,7 @@ pub mod etcd;
 pub mod machine;
 pub mod mesh;
 pub mod node;
+pub mod reconfigure;
 pub mod release;
 pub mod renewal;
 pub mod server;

@@ -16,7 +16,7 @@ use crate::enrolment::client::{self as enrolment_client, EnrolmentClient, list_k
 use crate::etcd::MembershipReply;
 use crate::node::execute::EnrolmentResult;
 use crate::node::{ThisNode, admin_cache, joined_node_files, node_files};
-use crate::sys::error::HostError;
+use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files};
 
@@ -224,6 +224,13 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
         emulated_version: this_node.release.emulated_version,
         startup_file_digests: node_files::digest_startup_files(root),
     }
+}
+
+/// Collects the input for all of this node's files.
+pub fn build_service_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> Result<RenderContext<'a>, HostError> {
+    let mtu = files::read_optional(&root.path(paths::UPLINK_MTU))?.unwrap_or_default();
+    let mtu = String::from_utf8_lossy(&mtu).parse().map_err(HostError::unexpected).context(paths::UPLINK_MTU)?;
+    Ok(RenderContext { mtu, ..build_render_context(root, this_node) })
 }
 
 /// Returns whether the manifests of the static pods that wait for the API server were written since this boot.

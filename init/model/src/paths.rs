@@ -24,6 +24,8 @@ pub const MESH_GENERATION: &str = "/var/lib/kubeboot/mesh/generation";
 pub const SEED: &str = "/var/lib/kubeboot/seed";
 /// The settings that were pinned at the first success, with their origins, JSON, mode 0600.
 pub const PINNED_SETTINGS: &str = "/var/lib/kubeboot/settings.json";
+/// What the cluster's settings lay over the pinned ones, JSON, mode 0600. It may hold passwords of registries.
+pub const REVISION: &str = "/var/lib/kubeboot/revision.json";
 /// The node's name, address and machine-id, pinned at the first boot. JSON.
 pub const NODE_IDENTITY: &str = "/var/lib/kubeboot/node.json";
 /// The key by which the cluster recognizes this machine (Ed25519, PKCS#8 PEM), mode 0600. Generated before the
@@ -143,7 +145,11 @@ pub const MEMBERS_SOCKET: &str = "/run/kubeboot/members.sock";
 pub const PLATFORM_ANSWERS: &str = "/run/kubeboot/platform";
 /// The custom data from Azure's CD, until the machine is configured; empty if there was none. Mode 0600.
 pub const AZURE_CUSTOM_DATA: &str = "/var/lib/kubeboot/azure-custom-data";
-/// The settings in effect at this boot, without origins and secrets. JSON.
+/// The settings from the machine's own sources, while the cluster's are laid over them. JSON.
+pub const OWN_SETTINGS: &str = "/run/kubeboot/own-settings.json";
+/// The change of the settings that is under way. JSON.
+pub const REVISION_REQUEST: &str = "/run/kubeboot/revision-request.json";
+/// The settings in effect, without origins and token. JSON.
 pub const EFFECTIVE_SETTINGS: &str = "/run/kubeboot/settings.json";
 /// The environment of kubeboot's services: [`LOG_LEVEL_VARIABLE`].
 pub const SERVICE_ENVIRONMENT: &str = "/run/kubeboot/services.env";

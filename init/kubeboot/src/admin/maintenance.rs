@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::admin::output::{AnswerSink, write_json};
 use crate::admin::service::Caller;
-use crate::admin::{reset, upgrade};
+use crate::admin::{reset, settings, upgrade};
 use crate::cluster::maintenance;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::etcd::{self, backup, snapshots};
@@ -115,6 +115,7 @@ fn dispatch_request(
         MaintenanceRequest::SteerUpgrade { command } => {
             upgrade::steer_cluster_upgrade(root, &this_node, caller, Some(command), sink)
         }
+        MaintenanceRequest::Settings { action } => settings::handle_action(root, &this_node, caller, *action, sink),
         MaintenanceRequest::ReleaseVerify {} => upgrade::verify_releases(root, sink),
         MaintenanceRequest::Node { name, .. } | MaintenanceRequest::Reset { name, .. }
             if *name != this_node.node.name =>

@@ -15,6 +15,7 @@ pub mod reset;
 pub mod scheduled_backup;
 pub mod service;
 pub mod session;
+mod settings;
 pub mod ssh_identity;
 pub mod store;
 pub mod support_bundle;

@@ -1,5 +1,6 @@
-//! This node's part in its cluster's upgrade: it reports its release, and acts when it holds the upgrade lease. A
-//! control plane also grants the leases. All this has its own thread, because a transfer or a drain takes minutes.
+//! This node's part in the rollouts of releases and settings: it reports what it has, and acts when it holds the upgrade
+//! lease. A control plane also grants the leases. All this has its own thread, because a transfer or a drain takes
+//! minutes.
 
 #[cfg(test)]
 mod tests;
@@ -17,8 +18,9 @@ use crate::agent::watches::DependentTasks;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::watch::WatchTarget;
 use crate::api_client::{ApiClient, RenewableApiClient};
+use crate::etcd;
 use crate::machine::disk::measure_disk_space;
-use crate::node::ThisNode;
+use crate::node::{ThisNode, revision};
 use crate::release::releases::list_stored_files;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -26,11 +28,15 @@ use crate::sys::{clock, files, runtime, supervise, wait};
 use crate::upgrade::cluster::leases::LeaseController;
 use crate::upgrade::cluster::steps::StepHindrance;
 use crate::upgrade::cluster::{distribution, keys, rollout, steps, store};
+use crate::upgrade::settings::{cluster, requests};
 use crate::upgrade::supervisor_channel::read_release_status;
+use model::cluster_records::objects::KIND_LABEL;
 use model::cluster_upgrade::holder::judge_step;
 use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::order::NodeStep;
 use model::cluster_upgrade::report::{NodeReport, StepProgress};
-use model::cluster_upgrade::{Rollout, UpgradeLease, UpgradeState, limit_text, object};
+use model::cluster_upgrade::settings::access;
+use model::cluster_upgrade::{UpgradeLease, UpgradeState, limit_text, object};
 use model::paths;
 use model::upgrade::scheduled_pod;
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
@@ -57,7 +63,7 @@ pub(super) fn start_threads(root: &SystemRoot, this_node: &ThisNode, api: &Arc<R
     let mut participant = Participant::new(root, this_node, api)?;
     runtime::spawn_thread("upgrade", move || {
         let run_round = || {
-            let pause = participant.run_round()?;
+            let pause = participant.run_round().inspect_err(|_| participant.follow_lease_elsewhere())?;
             wait::sleep(pause.fixed);
             participant.await_change(pause.until_change);
             Ok(ControlFlow::Continue(()))
@@ -82,6 +88,10 @@ struct Memory {
     published: Option<NodeReport>,
     leases: LeaseController,
     next_resync: Duration,
+    /// False if the text of the settings may have changed.
+    knows_settings: bool,
+    /// The permissions for the settings that were last applied.
+    access: Vec<serde_json::Value>,
     /// The configuration with which the channel was last read, and when that is due again.
     channel_check: (BTreeMap<String, String>, Duration),
     /// A lease whose step has not begun, why, and since when errors are the cause.
@@ -96,11 +106,15 @@ struct Pause {
 
 impl Participant {
     fn new(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<Self> {
-        let mut selector = format!("fieldSelector=metadata.name%3D{}", object::NAME);
-        // A worker that woke at every change would read the object for each step of each other node.
-        if !this_node.is_control_plane() {
-            selector += &format!("&labelSelector={}", object::name_lease_label(&this_node.node.name));
-        }
+        let selector = match this_node.is_control_plane() {
+            // The ConfigMaps that are no records: this object, and the text of the settings.
+            true => format!("labelSelector=!{KIND_LABEL}"),
+            // A worker that woke at every change would read the object for each step of each other node.
+            false => {
+                let label = object::name_lease_label(&this_node.node.name);
+                format!("fieldSelector=metadata.name%3D{}&labelSelector={label}", object::NAME)
+            }
+        };
         Ok(Participant {
             root: root.clone(),
             this_node: this_node.clone(),
@@ -118,24 +132,27 @@ impl Participant {
         let adopted = keys::adopt_keys(&self.root, &object.state);
         let is_busy = self.follow_lease(&api, &object.state)?;
         let (start, controls) = (clock::monotonic(), self.this_node.is_control_plane() && !is_busy);
-        let listed = if controls && object.state.rollout.is_some() { self.memory.leases.advance(&api)? } else { 0 };
+        // Settings must not keep a release from its rollout.
+        let followed = if controls { self.follow_settings(&api, &object) } else { Ok(()) };
+        let listed = if controls && object.state.has_any_rollout() { self.memory.leases.advance(&api)? } else { 0 };
         if controls {
             keys::publish_keys(&self.root, &api, &object.state)?;
         }
-        adopted?;
+        adopted.and(followed)?;
         // Listing thousands of nodes takes seconds, and must remain a small part of an API server's work.
         let cost = clock::monotonic() - start;
-        let until_change = match object.state.find_running_rollout().is_none() {
-            _ if is_busy => BUSY_INTERVAL,
-            false if controls => (cost * 10).clamp(BUSY_INTERVAL * 6, IDLE_INTERVAL * 2),
-            _ => (cost * 100).clamp(IDLE_INTERVAL, RESYNC_INTERVAL),
-        };
+        let until_change =
+            match object.state.find_running_rollout().is_some() || object.state.is_settings_rollout_running() {
+                _ if is_busy => BUSY_INTERVAL,
+                true if controls => (cost * 10).clamp(BUSY_INTERVAL * 6, IDLE_INTERVAL * 2),
+                _ => (cost * 100).clamp(IDLE_INTERVAL, RESYNC_INTERVAL),
+            };
         if controls && object.metadata.is_some() && object.state.find_running_rollout().is_none() {
             self.check_channel_if_due(&api, &object)?;
         }
         // While only control planes of an earlier release write the object, a worker's watch sees no lease.
         // Without a rollout nobody writes the labels, and reading the object in every round would never end.
-        self.memory.object = Some(object).filter(|it| it.has_current_labels() || it.state.rollout.is_none());
+        self.memory.object = Some(object).filter(|it| it.has_current_labels() || !it.state.has_any_rollout());
         Ok(Pause { fixed: (PAUSE_PER_LISTED_NODE * listed).clamp(BUSY_INTERVAL, IDLE_INTERVAL * 2), until_change })
     }
 
@@ -144,6 +161,7 @@ impl Participant {
         let changes = self.changes.recv_timeout(limit).into_iter().chain(self.changes.try_iter());
         let has_changed = changes.take(watches::MAX_QUEUED_CHANGES).count() > 0;
         self.memory.object.take_if(|_| has_changed);
+        self.memory.knows_settings &= !has_changed;
         has_changed
     }
 
@@ -167,41 +185,96 @@ impl Participant {
                 object.forget_restored_rollout(clock::unix_seconds());
                 Ok::<_, Infallible>(())
             })?;
+            if let Some(rollout) = store::read_object(api)?.state.settings
+                && let Err(error) = requests::request_restored_settings(&self.root, &self.this_node, api, &rollout)
+            {
+                info!("{error}");
+            }
             files::remove_file(&marker).context(paths::RESTORE_MARKER)?;
         }
         (self.memory.object, self.memory.published) = (None, None);
+        (self.memory.knows_settings, self.memory.access) = (false, Vec::new());
         self.memory.next_resync = clock::monotonic() + RESYNC_INTERVAL;
         Ok(())
     }
 
     /// Reports this node's state, and begins the step of its lease. Returns whether the machine is busy.
     fn follow_lease(&mut self, api: &ApiClient, state: &UpgradeState) -> Result<bool, HostError> {
+        // A change removes its request last, so the settings that are read afterwards are its result.
+        let is_changing = revision::read_request(&self.root).is_some();
+        let lease = state.leases.get(&self.this_node.node.name);
+        let settings = state.settings.as_ref().zip(lease.filter(|lease| lease.step == NodeStep::Configure));
+        let settings_progress = settings.map(|(_, lease)| requests::judge_step(&self.root, lease)).transpose()?;
+        self.this_node.reload_settings(&self.root);
         let (root, status) = (&self.root, read_release_status(&self.root)?);
         let spare_bytes = measure_disk_space(root)?.spare();
         let mut report =
             NodeReport::new(&status, self.this_node.is_control_plane(), spare_bytes, list_stored_files(root))
                 .map_err(HostError::unexpected)?;
-        let Some((rollout, lease)) = state.rollout.as_ref().zip(state.leases.get(&self.this_node.node.name)) else {
-            return self.publish_report(api, report).map(|()| !status.is_settled());
+        report.settings = requests::build_report(root, &self.this_node);
+        report.is_settled &= !is_changing;
+        let release_progress = || Some(judge_step(state.rollout.as_ref()?, lease?, &status));
+        let Some((lease, progress)) = lease.zip(settings_progress.or_else(release_progress)) else {
+            let is_busy = !report.is_settled;
+            return self.publish_report(api, report).map(|()| is_busy);
         };
         let (hindrance, since) = match self.memory.hindrance.clone() {
             Some((number, progress, since)) if number == lease.number => (progress, since),
             _ => (StepProgress::Working("preparing".to_owned()), clock::monotonic()),
         };
-        let progress = judge_step(rollout, lease, &status);
         let is_working = matches!(progress.as_ref().unwrap_or(&hindrance), StepProgress::Working(_));
         let begins = progress.is_none() && is_working;
         report.lease = Some((lease.number, progress.unwrap_or(hindrance)));
         self.publish_report(api, report)?;
         // The lease is read again after the report, so that it is not put off while this node acts on it.
-        if begins && store::read_object(api)?.state.leases.get(&self.this_node.node.name) == Some(lease) {
-            self.begin_step(rollout, lease, since);
+        let state = if begins { store::read_object(api)?.state } else { return Ok(is_working) };
+        if state.leases.get(&self.this_node.node.name) == Some(lease) {
+            self.begin_step(api, &state, lease, since);
         }
         Ok(is_working)
     }
 
-    fn begin_step(&mut self, rollout: &Rollout, lease: &UpgradeLease, since: Duration) {
-        let Err(hindrance) = steps::begin_step(&self.root, rollout, lease) else { return };
+    /// The settings may be what keeps this control plane's own API server down. So it takes a revision through another.
+    fn follow_lease_elsewhere(&mut self) {
+        if !self.this_node.is_control_plane() || self.this_node.settings.revision.is_none() {
+            return;
+        }
+        let (root, this_node) = (&self.root, &self.this_node);
+        let others = etcd::read_api_servers(root).into_iter().filter(|server| server.ip() != this_node.node.address);
+        let mut clients = others.filter_map(|server| this_node.api_client_at(root, server).ok());
+        if let Some((object, api)) = clients.find_map(|api| Some((store::read_object(&api).ok()?, api)))
+            && object.state.leases.get(&this_node.node.name).is_some_and(|lease| lease.step == NodeStep::Configure)
+            && let Err(error) = self.follow_lease(&api, &object.state)
+        {
+            info!("the lease for the settings is not followed: {error}");
+        }
+    }
+
+    /// On a control plane: adopts the text of the settings, and lets nodes read what they need for it.
+    fn follow_settings(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<(), HostError> {
+        let state = &object.state;
+        // Secrets are not watched.
+        let names_secret = state.settings.iter().flat_map(|it| &it.revision.parts).any(|it| it.find_secret().is_some());
+        if !self.memory.knows_settings || names_secret || state.settings_problem.is_some() {
+            cluster::adopt_text(api, object, self.this_node.settings.revision.is_some())?;
+            self.memory.knows_settings = true;
+        }
+        let access = access::build_objects(state);
+        if access != self.memory.access {
+            cluster::apply_access(api, &access)?;
+            self.memory.access = access;
+        }
+        Ok(())
+    }
+
+    fn begin_step(&mut self, api: &ApiClient, state: &UpgradeState, lease: &UpgradeLease, since: Duration) {
+        let begun = match (&state.settings, &state.rollout) {
+            (Some(settings), _) if lease.step == NodeStep::Configure => {
+                requests::begin_step(&self.root, &self.this_node, api, (settings, lease)).map_err(StepHindrance::Error)
+            }
+            (_, rollout) => rollout.iter().try_for_each(|rollout| steps::begin_step(&self.root, rollout, lease)),
+        };
+        let Err(hindrance) = begun else { return };
         let (now, describe) = (clock::monotonic(), |error: HostError| limit_text(&error.to_string()));
         self.memory.hindrance = Some(match hindrance {
             StepHindrance::Refused(progress) => (lease.number, progress, now),

@@ -111,6 +111,7 @@ struct Agent<'a> {
     tried_dns_move: Option<(String, serde_json::Value)>,
     /// How often the setting `manifests` could not be applied.
     manifest_attempts: u32,
+    follows_rollouts: bool,
 }
 
 impl<'a> Agent<'a> {
@@ -133,6 +134,7 @@ impl<'a> Agent<'a> {
             has_asked_for_record: false,
             tried_dns_move: None,
             manifest_attempts: 0,
+            follows_rollouts: false,
         })
     }
 
@@ -157,6 +159,7 @@ impl<'a> Agent<'a> {
         let has_pod_cidr = self.await_api_server(&mut watch, events);
         self.await_node_ready(has_pod_cidr);
         systemd::notify_ready("the node's other services start");
+        self.this_node.reload_settings(self.root);
         self.start_deferred_pods()?;
         self.run_loop(watch, events)
     }
@@ -164,8 +167,7 @@ impl<'a> Agent<'a> {
     fn run_loop(&mut self, mut watch: ClockWatch, events: &mut EventWriter) -> Result<Infallible, HostError> {
         let changes = watches::start_watches(&self.api_client, self.this_node.is_control_plane())
             .context("start a thread for a watch")?;
-        cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client)
-            .context("start a thread for upgrades")?;
+        self.follow_rollouts()?;
         if self.this_node.is_control_plane() {
             backups::start_thread(self.root, &self.this_node, &self.api_client)
                 .context("start a thread for backups")?;
@@ -204,11 +206,20 @@ impl<'a> Agent<'a> {
         }
     }
 
+    fn follow_rollouts(&mut self) -> Result<(), HostError> {
+        if std::mem::replace(&mut self.follows_rollouts, true) {
+            return Ok(());
+        }
+        cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client)
+            .context("start a thread for upgrades")
+    }
+
     /// Runs every task that is due. Returns the error of the first failing task, if it was among them.
     fn run_due_tasks(&mut self, events: &mut EventWriter) -> Result<(), HostError> {
         let mut outcome = Ok(());
         for task in self.schedule.take_due_tasks(clock::monotonic()) {
             systemd::notify_watchdog();
+            self.this_node.reload_settings(self.root);
             let start = clock::monotonic();
             let result = self.run_task(task, events);
             debug!(?task, ?result, seconds = (clock::monotonic() - start).as_secs_f64(), "ran a task");
@@ -244,7 +255,7 @@ impl<'a> Agent<'a> {
                 dns::follow_name_servers(self.root, &self.api(), &self.this_node.node.name).map(|()| true)
             }
             AgentTask::NodeLabels => {
-                reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.settings)
+                reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.pinned.settings)
                     .map_err(HostError::from)
             }
             AgentTask::Manifests => {

@@ -145,6 +145,7 @@ impl Agent<'_> {
     /// sets the clock past their end, and then no server accepts this node.
     fn work_while_waiting(&mut self, watch: &mut ClockWatch, next_renewal: &mut Duration, events: &mut EventWriter) {
         systemd::notify_watchdog();
+        self.this_node.reload_settings(self.root);
         if watch.find_step(clock::unix_seconds(), clock::monotonic()).is_some() || clock::monotonic() >= *next_renewal {
             *next_renewal = clock::monotonic() + FIRST_RENEWAL_DELAY;
             if let Err(error) = self.renew_certificates(events) {
@@ -183,6 +184,13 @@ impl Agent<'_> {
             self.work_while_waiting(watch, &mut next_renewal, events);
             self.look_up_endpoints();
             if clock::monotonic() >= next_removal_check {
+                // The settings may be the cause, and another control plane may know of better ones.
+                if self.this_node.is_control_plane()
+                    && self.this_node.settings.revision.is_some()
+                    && let Err(error) = self.follow_rollouts()
+                {
+                    warn!("{error}");
+                }
                 // Nothing on this machine can change it, so it is reported once.
                 next_removal_check =
                     if self.report_if_removed() { Duration::MAX } else { clock::monotonic() + FIRST_RENEWAL_DELAY };

@@ -142,7 +142,7 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Kubeconfig`].
     pub fn from_kubeconfig(path: &std::path::Path) -> Result<Self, ApiError> {
-        Self::load_kubeconfig(path, None)
+        Self::load_kubeconfig(path, None, None)
     }
 
     /// Like [`ApiClient::from_kubeconfig`], but connects to another API server of the cluster.
@@ -150,10 +150,19 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::Kubeconfig`].
     pub fn from_kubeconfig_with_server(path: &std::path::Path, server: SocketAddr) -> Result<Self, ApiError> {
-        Self::load_kubeconfig(path, Some(server))
+        Self::load_kubeconfig(path, Some(server), None)
     }
 
-    fn load_kubeconfig(path: &std::path::Path, server: Option<SocketAddr>) -> Result<Self, ApiError> {
+    /// Connects to a kubelet with the identity of a kubeconfig. `ca` has issued the kubelet's certificate.
+    pub fn for_kubelet(path: &std::path::Path, kubelet: SocketAddr, ca: &[u8]) -> Result<Self, ApiError> {
+        Self::load_kubeconfig(path, Some(kubelet), Some(ca))
+    }
+
+    fn load_kubeconfig(
+        path: &std::path::Path,
+        server: Option<SocketAddr>,
+        other_ca: Option<&[u8]>,
+    ) -> Result<Self, ApiError> {
         let failed = |error: HostError| ApiError::Kubeconfig(Box::new(error.context(path.display())));
         let text = Zeroizing::new(std::fs::read_to_string(path).map_err(|error| failed(error.into()))?);
         let config: Kubeconfig = serde_saphyr::from_str(&text)
@@ -168,6 +177,9 @@ impl ApiClient {
         let certificate = read("client-certificate", &user.client_certificate_data, &user.client_certificate)?;
         let key = read("client-key", &user.client_key_data, &user.client_key)?;
         let identity = Some((certificate.as_slice(), key.as_slice()));
+        if let Some((server, ca)) = server.zip(other_ca) {
+            return Self::new(&format!("https://{server}"), ca, identity);
+        }
         let (server, tls_name) = match server {
             // The certificate of every API server has this name.
             Some(server) => (format!("https://{server}"), Some(API_SERVER_NAME)),

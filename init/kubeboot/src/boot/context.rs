@@ -24,8 +24,8 @@ use protocol::enrolment::join_attempt;
 use protocol::enrolment::join_handshake::check_token_role;
 use protocol::enrolment::message::ConnectionPurpose;
 
-use crate::boot::download_remote_files;
 use crate::boot::reporter::{BootReporter, CommandError};
+use crate::boot::{download_remote_files, revision};
 use crate::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::machine::pci::describe_cards_without_driver;
 use crate::node::{admin_cache, joined_node_files, node_files, read_active_release, read_membership};
@@ -41,6 +41,8 @@ pub struct EffectiveConfig {
     pub pinned: PinnedSettings,
     /// The settings of this boot: the pinned ones, except for keys that may change later.
     pub settings: Settings,
+    /// The same without the cluster's settings, if those change anything.
+    pub own_settings: Option<Settings>,
     /// The token. None once settings are pinned.
     pub token: Option<Token>,
     /// Whether settings are pinned. The machine is a node then, and may wait without a limit to return to its cluster.
@@ -53,6 +55,7 @@ impl EffectiveConfig {
         EffectiveConfig {
             pinned: PinnedSettings::from_validated(&validated),
             settings: validated.settings,
+            own_settings: None,
             token: validated.token,
             is_node: false,
         }
@@ -135,7 +138,9 @@ pub fn load_effective_config(
         settings = pinned.effective_settings(&current);
     }
     admin_cache::drop_removed_admins(root, &mut settings);
-    Ok(EffectiveConfig { pinned, settings, token: None, is_node: true })
+    let own_settings =
+        revision::apply_overlay(root, reporter, &settings).map(|it| std::mem::replace(&mut settings, it));
+    Ok(EffectiveConfig { pinned, settings, own_settings, token: None, is_node: true })
 }
 
 /// Describes the first record on `/var` that an older kubeboot wrote.

@@ -14,6 +14,7 @@ mod remote_files;
 mod reporter;
 mod reset;
 mod restore;
+mod revision;
 pub mod slot;
 mod volume_wait;
 
@@ -48,6 +49,7 @@ use crate::{discovery, node, sources};
 #[derive(Debug, clap::Args)]
 pub struct Args {}
 
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a founder listens for an existing cluster of its seed.
 const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -118,12 +120,19 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
         drop(lock);
         return if is_outdated() { read_new_volume(root, reporter) } else { Err(error) };
     }
+    if revision::fetch_overlay(root, reporter, &context.node().name, context.settings()) {
+        // This happens once. containerd may run already, with the machine's own settings.
+        drop(lock);
+        systemd::stop_units(&["containerd"], STOP_TIMEOUT).map_err(build_setup_error)?;
+        reporter.note("the cluster has settings for this machine");
+        return set_up_node(root, reporter);
+    }
     if let Err(error) = etcd::make_renames_durable(root) {
         let folder = paths::ETCD_DATA;
         reporter.note(&format!("can't set the attribute D of {folder}: {error}. A power cut may damage etcd's data"));
     }
     render_kubernetes_files(root, reporter, &context)?;
-    save_effective_settings(root, context.settings(), context.mtu)?;
+    save_settings(root, reporter, &config, &context).map_err(build_setup_error)?;
     let _ = files::remove_file(&root.path(paths::LAST_ERROR));
     if let Err(error) = sources::cloud::remove_answers(root) {
         reporter.note(&format!("the copy of the user-data can't be removed: {error}. The next boot tries again"));
@@ -313,23 +322,22 @@ fn read_cluster_record(root: &SystemRoot) -> Result<ClusterRecord, HostError> {
     ClusterRecord::parse(&record.unwrap_or_default()).map_err(HostError::unexpected).context(operation)
 }
 
-/// Saves the settings for this boot's other commands (agent, health, status), which can't read every source. The log
-/// level is in a file of its own, because the balancer may not read the other settings.
-fn save_effective_settings(
+/// Saves what the node's other programs need to know of this boot, and starts the trial of its settings.
+fn save_settings(
     root: &SystemRoot,
-    settings: &model::settings::Settings,
-    mtu: u32,
-) -> Result<(), CommandError> {
-    let text = serde_json::to_vec_pretty(settings).map_err(build_setup_error)?;
-    let environment = format!("{}={}\n", paths::LOG_LEVEL_VARIABLE, settings.log_level.join(","));
-    for (path, contents) in [
-        (paths::UPLINK_MTU, mtu.to_string().as_bytes()),
-        (paths::EFFECTIVE_SETTINGS, text.as_slice()),
-        (paths::SERVICE_ENVIRONMENT, environment.as_bytes()),
-    ] {
-        files::write_volatile(&root.path(path), contents, 0o600)
-            .context(format!("write {path}"))
-            .map_err(build_setup_error)?;
+    reporter: &mut BootReporter,
+    config: &EffectiveConfig,
+    context: &BootContext,
+) -> Result<(), HostError> {
+    files::write_volatile(&root.path(paths::UPLINK_MTU), context.mtu.to_string().as_bytes(), 0o600)
+        .context(paths::UPLINK_MTU)?;
+    config
+        .own_settings
+        .iter()
+        .try_for_each(|own| node::revision::write_volatile_json(root, paths::OWN_SETTINGS, own))?;
+    node::revision::save_effective_settings(root, context.settings())?;
+    if let Err(error) = revision::start_trial(root) {
+        reporter.note(&format!("the cluster's settings get no trial: {error}"));
     }
     Ok(())
 }

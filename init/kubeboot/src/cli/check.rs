@@ -1,18 +1,19 @@
 //! `kubeboot check`: shows what a boot would make of settings. Works on any machine, without root, and changes nothing.
 
-use model::console_text::{ColorMode, ErrorReport, format_note};
+use model::console_text::{ColorMode, ErrorReport, build_settings_error, format_note};
 use model::exit::Exit;
 use model::facts::network_config::read_match_section;
 use model::settings::description::{DescribedSetting, describe_given_settings};
 use model::settings::founder_keys::check_founder_keys;
+use model::settings::revision::Revision;
 use model::settings::{Role, ValidatedSettings};
 use model::sources::{REJECTED_STATE, parse_sources};
 use protocol::admin::key_line::collect_settings_keys;
 use serde_json::json;
 
 use crate::boot::{AddressWait, BootReporter, CommandError, EffectiveConfig, check_role, download_remote_files};
-use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
+use crate::cli::{OutputFormat, settings};
 use crate::sources;
 use crate::sys::root::SystemRoot;
 
@@ -31,6 +32,9 @@ pub struct Args {
     /// Everything that one machine gets: files, volumes as images or folders, kernel parameters
     #[arg(value_name = "FILE|VOLUME|KEY=VALUE", required = true)]
     sources: Vec<String>,
+    /// Check the text of a cluster's settings instead, as `settings apply` does
+    #[arg(long)]
+    cluster: bool,
     /// Don't download the remote files of an Ignition config
     #[arg(long)]
     offline: bool,
@@ -40,7 +44,21 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Exit {
-    output::finish_command("check", args.output, check_sources(args))
+    output::finish_command(
+        "check",
+        args.output,
+        if args.cluster { check_cluster_settings(args) } else { check_sources(args) },
+    )
+}
+
+fn check_cluster_settings(args: &Args) -> Result<Exit, CommandError> {
+    for file in &args.sources {
+        Revision::parse(&settings::read_text(file)?).map_err(|errors| CommandError {
+            exit: Exit::BadInput,
+            report: ErrorReport { state: format!("A cluster would not take {file}."), ..build_settings_error(&errors) },
+        })?;
+    }
+    output::print_result(args.output, &json!({}), "No errors.").map(|()| Exit::Success)
 }
 
 fn check_sources(args: &Args) -> Result<Exit, CommandError> {
@@ -153,10 +171,12 @@ mod tests {
         let (token, user_data, volume) = (token.as_str(), user_data.as_str(), folder.path().to_str().unwrap());
         let check = |sources: &[&str]| {
             let sources = sources.iter().map(|source| (*source).to_owned()).collect();
-            check_sources(&Args { sources, offline: false, output: OutputFormat::Json }).map_err(|error| {
-                assert_eq!(error.report.state == REJECTED_STATE, error.report.summary != "Nothing was checked");
-                error.exit
-            })
+            check_sources(&Args { cluster: false, sources, offline: false, output: OutputFormat::Json }).map_err(
+                |error| {
+                    assert_eq!(error.report.state == REJECTED_STATE, error.report.summary != "Nothing was checked");
+                    error.exit
+                },
+            )
         };
         assert_eq!(check(&[user_data]), Ok(Exit::NoRole));
         assert_eq!(check(&[volume, "kubeboot.role=init"]), Ok(Exit::Success));

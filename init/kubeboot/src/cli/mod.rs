@@ -23,6 +23,8 @@ mod prompt;
 mod release;
 mod reset;
 mod rollback;
+mod rollout;
+mod settings;
 mod status;
 mod support_bundle;
 mod target;
@@ -99,6 +101,9 @@ enum LocalCommand {
     /// Lead this machine's upgrades and rollbacks
     #[command(hide = true)]
     Supervise(crate::supervisor::Args),
+    /// Try other settings on this node, and go back if they fail
+    #[command(hide = true)]
+    Reconfigure(crate::reconfigure::Args),
     /// During a live swap: render the configuration of this release's programs
     #[command(hide = true)]
     Render(render::Args),
@@ -133,6 +138,8 @@ enum RemoteCommand {
     Upgrade(upgrade::Args),
     /// Return a machine or its cluster to the previous release or OS image, or cancel its upgrade
     Rollback(rollback::Args),
+    /// Show and change the settings of a running cluster
+    Settings(settings::Args),
     /// List, inspect and verify releases
     Release(release::Args),
     /// Take, list and restore snapshots of etcd
@@ -308,6 +315,7 @@ pub fn main() -> std::process::ExitCode {
             | LocalCommand::OsHealth(_)
             | LocalCommand::Guestinfo
             | LocalCommand::Supervise(_)
+            | LocalCommand::Reconfigure(_)
             | LocalCommand::Slot(_),
         ) => log::start_service_log(),
         _ => log::start_command_log(),
@@ -325,6 +333,7 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
         RemoteCommand::Members(args) => members::run(&args, target),
         RemoteCommand::Upgrade(args) => upgrade::run(&args, target),
         RemoteCommand::Rollback(args) => rollback::run(&args, target),
+        RemoteCommand::Settings(args) => settings::run(&args, target),
         RemoteCommand::Release(args) => release::run(&args, target),
         RemoteCommand::Etcd(args) => etcd::run(&args, target),
         RemoteCommand::Backup(args) => backup::run(&args, target),
@@ -351,6 +360,7 @@ fn run_local_command(command: LocalCommand) -> Exit {
         LocalCommand::Join(args) => join::run(&args),
         LocalCommand::Prompt(args) => prompt::run(&args),
         LocalCommand::Supervise(args) => crate::supervisor::run(&args),
+        LocalCommand::Reconfigure(args) => crate::reconfigure::run(&args),
         LocalCommand::Render(args) => render::run(&args),
         LocalCommand::Probe(args) => probe::run(&args),
         LocalCommand::Version(args) => version::run(&args),

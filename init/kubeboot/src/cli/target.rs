@@ -262,15 +262,19 @@ impl Connection {
     pub fn call<T: DeserializeOwned>(self, request: &AdminRequest) -> Result<T, CommandError> {
         let mut answer = Vec::new();
         self.stream(request, &mut answer)?;
-        parse_json("the answer", &answer, 1).map_err(|error| {
-            let reason = match error {
-                ReadError::Newer(newer) => newer.to_string(),
-                ReadError::Damaged(reason) => format!("the answer can't be read: {reason}"),
-            };
-            let fix = "use the kubeboot of the node's release. The list commands show what was done.";
-            RequestError::new(Exit::Failure, request.failure_summary(), reason, fix)
-                .with_state(UNREADABLE_ANSWER_STATE)
-                .into()
-        })
+        parse_answer(request, &answer)
     }
+}
+
+pub(super) fn parse_answer<T: DeserializeOwned>(request: &AdminRequest, answer: &[u8]) -> Result<T, CommandError> {
+    parse_json("the answer", answer, 1).map_err(|error| {
+        let reason = match error {
+            ReadError::Newer(newer) => newer.to_string(),
+            ReadError::Damaged(reason) => format!("the answer can't be read: {reason}"),
+        };
+        let fix = "use the kubeboot of the node's release. The list commands show what was done.";
+        RequestError::new(Exit::Failure, request.failure_summary(), reason, fix)
+            .with_state(UNREADABLE_ANSWER_STATE)
+            .into()
+    })
 }

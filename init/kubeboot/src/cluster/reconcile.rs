@@ -2,6 +2,7 @@
 
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND};
+use model::cluster_upgrade::settings::marks::NodeMarks;
 use model::health::parse_node;
 use model::kubernetes::addons::{
     self, AddOn, admission, certificate_requests, inventory, node_networks, removed_nodes,
@@ -174,13 +175,14 @@ fn create_or_replace(
     api.put(&path, &wanted).map(drop)
 }
 
-/// Sets the node's labels. Returns false if the kubelet has not registered the node yet.
+/// Sets the node's labels, with the values that the cluster's settings have given them. Returns false if the kubelet has not registered the node yet.
 ///
 /// # Errors
 /// The first request that fails.
 pub fn apply_node_labels(api: &ApiClient, node: &str, settings: &model::settings::Settings) -> Result<bool, ApiError> {
     let Some(existing) = api.get_optional(&format!("/api/v1/nodes/{node}"))? else { return Ok(false) };
-    let wanted = addons::build_control_plane_labels(settings);
+    let (mut wanted, marks) = (addons::build_control_plane_labels(settings), NodeMarks::read_record(&existing));
+    wanted.iter_mut().for_each(|(key, value)| value.clone_from(marks.labels.get(key).unwrap_or(&value.clone())));
     let has_label = |(key, value): (&String, &String)| {
         existing.pointer("/metadata/labels").and_then(|labels| labels.get(key)).and_then(Value::as_str) == Some(value)
     };

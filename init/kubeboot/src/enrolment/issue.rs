@@ -51,7 +51,7 @@ pub fn build_grant(
         role: node.role,
         mesh_key: mesh_key::read_mesh_key(root)?,
         endpoints: list_api_servers(this_node, api),
-        settings: shared::render_toml(&this_node.settings),
+        settings: shared::render_toml(&this_node.pinned.settings),
         authorities: authorities.iter().map(read_certificate).collect::<Result<_, HostError>>()?,
         certificates,
         secrets: keys.iter().map(|key| read_secret(root, *key)).collect::<Result<_, HostError>>()?,

@@ -89,7 +89,8 @@ fn write_archive(
 ) -> Result<(), HostError> {
     let mut archive = tar::Builder::new(output);
     archive.sparse(false);
-    let (versions, settings) = (serde_json::to_string_pretty(versions)?, shared::render_toml(&this_node.settings));
+    let (versions, settings) =
+        (serde_json::to_string_pretty(versions)?, shared::render_toml(&this_node.pinned.settings));
     for (name, text) in [(BACKUP_VERSIONS, versions), (BACKUP_SETTINGS, settings)] {
         append_entry(&mut archive, name, text.len() as u64, text.as_bytes())?;
     }

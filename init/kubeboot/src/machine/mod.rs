@@ -15,4 +15,5 @@ pub mod pci;
 pub fn is_udev_busy(root: &crate::sys::root::SystemRoot) -> bool {
     root.path("/run/udev/queue").exists()
 }
+pub mod steps;
 pub mod sysctls;

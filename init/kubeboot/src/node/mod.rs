@@ -8,6 +8,7 @@ pub mod keys;
 pub mod mesh_key;
 pub mod node_files;
 pub mod observe;
+pub mod revision;
 
 use std::net::SocketAddr;
 
@@ -36,7 +37,7 @@ pub const SUPER_ADMIN_KUBECONFIG: &str = "/etc/kubernetes/super-admin.conf";
 pub struct ThisNode {
     /// The settings of the first boot, with their origins.
     pub pinned: PinnedSettings,
-    /// The effective settings: the pinned ones, except for keys that a later boot may change.
+    /// The effective settings: the pinned ones, with the cluster's laid over them.
     pub settings: Settings,
     /// The node's name and address.
     pub node: NodeIdentity,
@@ -71,6 +72,13 @@ impl ThisNode {
             etcd_membership: read_membership(root)?,
             release: read_active_release(root)?,
         })
+    }
+
+    /// Takes over a change of the settings. If the file can't be read, the known ones stay.
+    pub fn reload_settings(&mut self, root: &SystemRoot) {
+        if let Ok(settings) = read_json(root, paths::EFFECTIVE_SETTINGS) {
+            self.settings = settings;
+        }
     }
 
     /// Creates a client of the API server that this node uses: as administrator on a control plane, as the node on a

@@ -76,7 +76,9 @@ pub fn lock_maintenance(root: &SystemRoot) -> Result<Flock<File>, HostError> {
         files::create_directory(&folder, 0o700).and_then(|()| files::sync_parent(&folder)).context(paths::RELEASES)?;
     }
     files::lock_directory(&folder, Duration::from_secs(2)).map_err(|error| match error.kind() {
-        io::ErrorKind::TimedOut => HostError::unexpected("another request is staging a release or draining this node"),
+        io::ErrorKind::TimedOut => HostError::unexpected(
+            "another request is staging a release or draining this node, or settings are on trial",
+        ),
         _ => HostError::from(error).context(paths::RELEASES),
     })
 }

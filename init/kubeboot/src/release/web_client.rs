@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use model::plan::record::NodeIdentity;
-use model::registry::{TokenChallenge, parse_retry_after};
+use model::registry::{RegistryEndpoint, TokenChallenge, parse_retry_after};
 use model::release::channel::MAX_INDEX_LENGTH;
 use model::settings::Settings;
 use model::{no_proxy, paths};
@@ -91,6 +91,25 @@ impl WebClient {
         let answer: Value = serde_json::from_slice(&read_document(response)?)?;
         let token = answer["token"].as_str().or(answer["access_token"].as_str());
         token.map(str::to_owned).ok_or_else(|| io::Error::other("its answer has none"))
+    }
+}
+
+/// Asks a registry for the root of its API, as a pull would. The inner error says that it does not accept its login.
+pub fn ping_registry(root: &SystemRoot, settings: &Settings, url: &str) -> Result<Result<(), String>, HostError> {
+    let (endpoint, timeout) = (RegistryEndpoint::with_login(url, &settings.registry), Duration::from_secs(5));
+    // A project has no root of its own.
+    let api_root = endpoint.api_root.split_inclusive("/v2/").next().unwrap_or_default().trim_end_matches('/');
+    let url = Url::parse(&format!("{api_root}/")).map_err(HostError::unexpected)?;
+    let mut client = WebClient::new(root, settings, timeout)?;
+    client.login = endpoint.authorization.map(|basic| RegistryLogin { basic: Some(basic), bearer: None });
+    let refused = || Ok(Err("it does not accept the login".to_owned()));
+    match client.send_request(&url, Instant::now() + timeout, |request| request).map(|response| response.status()) {
+        Ok(StatusCode::UNAUTHORIZED) if client.login.is_some() => refused(),
+        Ok(StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Ok(Ok(())),
+        Ok(status) => Err(HostError::unexpected(format!("expected a registry, found status {status}"))),
+        // Only the request for a token fails with this kind.
+        Err(error) if error.kind() == ErrorKind::InvalidInput && client.login.is_some() => refused(),
+        Err(error) => Err(error.into()),
     }
 }
 

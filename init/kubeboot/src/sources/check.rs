@@ -92,6 +92,12 @@ fn add_image(sources: &mut SourceFiles, name: &str, format: ImageFormat, label: 
     Ok(())
 }
 
+/// Reads a text from a file, or for `-` from the standard input.
+pub fn read_named_text(name: &str) -> Result<String, HostError> {
+    let bytes = read_file(Path::new(name)).context(name)?;
+    String::from_utf8(bytes.to_vec()).map_err(|_| HostError::unexpected("expected a text in UTF-8")).context(name)
+}
+
 /// Reads one byte more than a source may have, so that the parser reports a longer one.
 fn read_file(path: &Path) -> io::Result<SecretBytes> {
     let limit = MAX_SOURCE_BYTES as u64 + 1;

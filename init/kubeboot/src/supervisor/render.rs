@@ -1,8 +1,7 @@
 //! `kubeboot render`: during a live swap, the new release renders the configuration of its own programs.
 
 use model::exit::Exit;
-use model::kubernetes::{self, RenderContext};
-use model::paths;
+use model::{kubernetes, paths};
 use tracing::{error, warn};
 
 use crate::node::{ThisNode, node_files};
@@ -31,9 +30,7 @@ pub fn run(args: &Args) -> Exit {
 }
 
 fn render_service_files(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
-    let mtu = files::read_optional(&root.path(paths::UPLINK_MTU))?.unwrap_or_default();
-    let mtu = String::from_utf8_lossy(&mtu).parse().map_err(HostError::unexpected).context(paths::UPLINK_MTU)?;
-    let context = RenderContext { mtu, ..renewal::build_render_context(root, this_node) };
+    let context = renewal::build_service_context(root, this_node)?;
     let mut rendered = kubernetes::render_boot_files(&context);
     rendered.retain(|file| !file.path.starts_with(paths::MANIFESTS));
     node_files::write_rendered_files(root, &context, &rendered).map(drop)

@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use model::console_text;
 use model::etcd::snapshots::SnapshotKind;
 use model::health::{self, HealthCheckResult};
 use model::slots::UnusableReleaseError;
-use model::timeline::{EventKind, StepOutcome};
+use model::timeline::StepOutcome;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::SwapStep;
@@ -18,8 +17,7 @@ use crate::cluster::health_checks::HealthObserver;
 use crate::cluster::maintenance;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::etcd::{self, snapshots};
-use crate::machine::console::Console;
-use crate::machine::event_log::EventWriter;
+use crate::machine::steps::report_step;
 use crate::node::ThisNode;
 use crate::release::release_mount;
 use crate::release::release_store::StoredRelease;
@@ -83,9 +81,7 @@ impl System for RealSystem {
     }
 
     fn report_step(&self, step: String, outcome: StepOutcome, took: Duration) {
-        let step = console_text::replace_control_characters(&step);
-        Console::open(&self.root).print(|colors| console_text::format_step(outcome, &step, took, colors));
-        EventWriter::open(&self.root).emit(EventKind::Step { step, outcome, seconds: took.as_secs_f64() });
+        report_step(&self.root, &step, outcome, took);
     }
 
     fn find_disturbance(&self, observer: &TrialObserver) -> Option<Disturbance> {

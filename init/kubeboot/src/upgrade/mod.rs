@@ -9,5 +9,6 @@ pub mod probe_pod;
 pub mod processes;
 pub mod requests;
 mod scheduled_pod;
+pub mod settings;
 pub mod supervisor_channel;
 pub mod surroundings;

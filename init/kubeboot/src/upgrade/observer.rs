@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::health::{self, HealthCheckResult};
+use model::kubernetes::kubelet::find_pod_limit;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::paths;
-use model::upgrade::checks::{ReleaseProcess, check_program, check_workloads};
+use model::upgrade::checks::{ReleaseProcess, check_program, check_workloads, count_pods};
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::list_programs;
 use model::upgrade::trial::{Crash, MAX_CRASHES};
@@ -27,8 +28,6 @@ use crate::upgrade::scheduled_pod::ScheduledPod;
 use crate::upgrade::surroundings;
 
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
-/// The kubelet's limit. On a full node it would evict a user's pod to make room for the probe pod.
-const MAX_PODS: usize = 110;
 
 /// Observes the node under one release.
 pub struct TrialObserver {
@@ -102,8 +101,9 @@ impl TrialObserver {
         results.retain(|result| result.check != "system-pods");
         // Without an answer the observer is dropped, so that the next one reads a renewed certificate.
         let Some(Ok(pods)) = &observer.observed().pods else { return results };
-        let pod_count = processes.iter().filter(|process| process.program.starts_with("containerd-shim")).count();
-        if self.probe_pod.is_none() && pod_count + self.needed_room <= MAX_PODS {
+        // On a full node, the kubelet would evict a user's pod to make room for the probe pod.
+        let has_room = count_pods(processes) + self.needed_room <= find_pod_limit(&self.this_node.settings);
+        if self.probe_pod.is_none() && has_room {
             self.probe_pod = ProbePod::start(&self.root, &self.this_node.settings).ok();
         }
         if self.probe_pod.is_none() {

@@ -105,9 +105,10 @@ impl UpgradeObject {
                 "paused".to_owned()
             }
             UpgradeCommand::Resume => {
-                let was_paused = self.data.remove("paused").is_some();
+                let has_settings_failure = self.state.settings.as_mut().and_then(|it| it.failure.take()).is_some();
+                let has_resumed = self.data.remove("paused").is_some() || has_settings_failure;
                 // A verdict must not keep a cluster paused, where neither a rollback nor another release could begin.
-                self.state.clear_failure().or_else(|refusal| if was_paused { Ok(()) } else { Err(refusal) })?;
+                self.state.clear_failure().or_else(|refusal| if has_resumed { Ok(()) } else { Err(refusal) })?;
                 "resumed".to_owned()
             }
             UpgradeCommand::Configure(changes) => self.configure(changes)?,
@@ -181,8 +182,8 @@ impl UpgradeState {
         self.verdicts.entry(rollout.digest).or_insert_with(|| format!("in a rollback by {admin}"));
         let number = self.record_event(now, &format!("a rollback is requested by {admin}"));
         // The holders are away already, so they go back first.
-        for lease in self.leases.values_mut() {
-            *lease = UpgradeLease { number, step: NodeStep::RollBack, sources: Vec::new() };
+        for lease in self.leases.values_mut().filter(|lease| lease.step != NodeStep::Configure) {
+            *lease = UpgradeLease { number, step: NodeStep::RollBack, sources: Vec::new(), parts: Vec::new() };
         }
         Ok(())
     }
@@ -195,19 +196,24 @@ impl UpgradeState {
         admin: &str,
         now: UnixSeconds,
     ) -> Result<(), CommandRefusal> {
-        let rollout = self.rollout.as_mut().ok_or(CommandRefusal::NoRollout)?;
+        let is_about_settings = self.is_held_up_by_settings(name);
+        let (failure, overridden, condemned) = match (&mut self.settings, &mut self.rollout) {
+            (Some(settings), _) if is_about_settings => (&mut settings.failure, &mut settings.overridden, None),
+            (_, Some(it)) => {
+                (&mut it.failure, &mut it.overridden, (it.phase != RolloutPhase::RollingBack).then_some(it.digest))
+            }
+            _ => return Err(CommandRefusal::NoRollout),
+        };
         if reason.trim().is_empty() {
             return Err(CommandRefusal::NoReason);
         }
-        if rollout.failure.take_if(|failure| failure.node == name).is_some() {
-            if rollout.phase != RolloutPhase::RollingBack {
-                self.verdicts.remove(&rollout.digest);
-            }
+        if failure.take_if(|failure| failure.node == name).is_some() {
+            self.verdicts.retain(|digest, _| Some(*digest) != condemned);
         } else if !nodes.iter().any(|node| node.name == name) {
             return Err(CommandRefusal::UnknownNode(name.to_owned()));
         }
         let text = limit_text(&format!("overridden by {admin}: {reason}"));
-        rollout.overridden.insert(name.to_owned(), text.clone());
+        overridden.insert(name.to_owned(), text.clone());
         self.leases.remove(name);
         self.record_event(now, &format!("{name}: {text}"));
         self.overrides.extend(self.history.last().cloned());

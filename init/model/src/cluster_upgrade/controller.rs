@@ -7,7 +7,7 @@ use crate::cluster_upgrade::config::UpgradeConfig;
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep, choose_next_nodes, find_newer_report};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
-use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text};
+use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text, settings};
 
 /// In seconds.
 const MAX_HEARTBEAT_AGE: u64 = 600;
@@ -28,6 +28,7 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
         forget_unused_snapshot(rollout, nodes);
     }
     record_end_of_phase(state, nodes, now);
+    settings::order::record_end(state, nodes, now);
     let Ok(config) = config else { return };
     finish_if_due(state, &config, nodes, now);
     for (node, step) in choose_next_nodes(state, &config, nodes, now).unwrap_or_default() {
@@ -41,8 +42,9 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
         if node.is_control_plane {
             sources.reverse();
         }
-        state.leases.insert(node.name.clone(), UpgradeLease { number, step, sources });
+        state.leases.insert(node.name.clone(), UpgradeLease { number, step, sources, parts: Vec::new() });
     }
+    settings::order::grant_leases(state, &config, nodes, now);
 }
 
 /// Returns whether all leases are taken and none has ended, so that the other nodes need not be read.
@@ -56,7 +58,11 @@ pub fn only_waits_for_holders(object: &UpgradeObject, holders: &[ClusterNode]) -
 
 /// Returns how a lease has ended, or none if its node keeps it.
 fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<&ClusterNode>) -> Option<String> {
-    let (Some(rollout), Some(node)) = (&mut state.rollout, node) else {
+    if let (NodeStep::Configure, Some(rollout), Some(node)) = (lease.step, &mut state.settings, node) {
+        return rollout.collect_outcome(lease, node);
+    }
+    let (Some(rollout), Some(node)) = (state.rollout.as_mut().filter(|_| lease.step != NodeStep::Configure), node)
+    else {
         return Some("ends, because the node was removed".to_owned());
     };
     let reason = match node.find_progress(lease.number) {

@@ -8,6 +8,8 @@
 //! 3. [`controller`] runs on every control plane, and grants the upgrade leases.
 //! 4. [`holder`] tells a node with a lease what to do. The node answers in its [`report`].
 //! 5. [`view`] is what admins are told.
+//!
+//! The cluster's [`settings`] use the same object, leases and reports.
 
 pub mod commands;
 pub mod config;
@@ -18,6 +20,7 @@ pub mod object;
 pub mod order;
 pub mod plan;
 pub mod report;
+pub mod settings;
 #[cfg(test)]
 mod tests;
 pub mod view;
@@ -63,6 +66,12 @@ pub struct UpgradeState {
     /// The signing keys that any control plane knows as revoked.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked_keys: BTreeSet<KeyId>,
+    /// The latest valid revision of the cluster's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settings: Option<settings::SettingsRollout>,
+    /// Why the present text of the settings is not that revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settings_problem: Option<settings::SettingsProblem>,
     #[serde(flatten)]
     later_fields: LaterFields,
 }
@@ -120,6 +129,9 @@ pub struct UpgradeLease {
     pub step: NodeStep,
     /// Nodes that have the file.
     pub sources: Vec<IpAddr>,
+    /// For [`NodeStep::Configure`]: the indices of the revision's parts that select the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,9 +155,22 @@ impl UpgradeState {
         self.history.last().map_or(0, |event| event.number)
     }
 
+    fn has_release_lease(&self) -> bool {
+        self.leases.values().any(|lease| lease.step != NodeStep::Configure)
+    }
+
+    pub fn has_settings_lease(&self) -> bool {
+        self.leases.values().any(|lease| lease.step == NodeStep::Configure)
+    }
+
+    /// Whether the cluster has had a rollout of any kind. Nodes may have to catch up with it at any time.
+    pub fn has_any_rollout(&self) -> bool {
+        self.rollout.is_some() || self.settings.is_some()
+    }
+
     /// Returns the rollout while machines act on it, or will do so by themselves.
     pub fn find_running_rollout(&self) -> Option<&Rollout> {
-        self.rollout.as_ref().filter(|it| !self.leases.is_empty() || (it.idle_since.is_none() && it.failure.is_none()))
+        self.rollout.as_ref().filter(|it| self.has_release_lease() || (it.idle_since.is_none() && it.failure.is_none()))
     }
 }
 

@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
+use crate::cluster_upgrade::order::NodeStep;
 use crate::hex::encode_hex;
 use crate::newer_data::{ReadError, check_format, parse_json};
 use crate::release::manifest;
@@ -17,6 +18,9 @@ pub const NAME: &str = "upgrade";
 pub const PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/upgrade";
 /// The only key that is kubeboot's own.
 const STATE_KEY: &str = "state";
+/// The field of the state for the leases of [`NodeStep::Configure`]. Among the other leases, that step would make the
+/// whole state unreadable for the releases that don't know it.
+const SETTINGS_LEASES: &str = "settings-leases";
 /// The labels that repeat who holds a lease, so that a worker can watch for its own.
 const LABEL_PREFIX: &str = "lease.kubeboot.local/";
 
@@ -39,13 +43,20 @@ impl UpgradeObject {
         let text = data.remove(STATE_KEY).unwrap_or_else(|| "{}".to_owned());
         let manifest_format = read_plain_state(object)["rollout"]["manifest"]["format"].as_u64();
         check_format(&name, manifest_format.unwrap_or_default(), manifest::FORMAT)?;
-        let state = parse_json(&name, text.as_bytes(), 1).map_err(|error| error.describe_damage(add_fix))?;
+        let read = |error: ReadError| error.describe_damage(add_fix);
+        let mut state: UpgradeState = parse_json(&name, text.as_bytes(), 1).map_err(read)?;
+        if let Some(leases) = state.later_fields.remove(SETTINGS_LEASES) {
+            state.leases.append(&mut parse_json(&name, leases.to_string().as_bytes(), 1).map_err(read)?);
+        }
         Ok(UpgradeObject { metadata: object.get("metadata").cloned(), data, state })
     }
 
     pub fn to_config_map(&self) -> Value {
         let mut data = json!(self.data);
-        data[STATE_KEY] = json!(self.state).to_string().into();
+        let mut state = self.state.clone();
+        let leases: BTreeMap<_, _> = state.leases.extract_if(.., |_, it| it.step == NodeStep::Configure).collect();
+        state.later_fields.extend((!leases.is_empty()).then(|| (SETTINGS_LEASES.to_owned(), json!(leases))));
+        data[STATE_KEY] = json!(state).to_string().into();
         let mut metadata = self.metadata.clone().unwrap_or_else(|| json!({"name": NAME, "namespace": NAMESPACE}));
         if let Some(fields) = metadata.as_object_mut() {
             fields.insert("labels".to_owned(), self.build_labels());
@@ -84,7 +95,8 @@ pub fn read_lease_number(object: &Value, node: &str) -> Option<u64> {
 
 /// Names a node that holds a lease, even one for a step that only a newer kubeboot knows.
 pub fn read_lease_holder(object: &Value) -> Option<String> {
-    read_plain_state(object)["leases"].as_object()?.keys().next().cloned()
+    let state = read_plain_state(object);
+    ["leases", SETTINGS_LEASES].iter().find_map(|field| state[field].as_object()?.keys().next().cloned())
 }
 
 fn read_plain_state(object: &Value) -> Value {

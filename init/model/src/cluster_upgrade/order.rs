@@ -25,6 +25,8 @@ pub enum NodeStep {
     /// A control plane gets the kubelet and kube-proxy of its release.
     UpgradeKubelet,
     RollBack,
+    /// The node takes a revision of the cluster's settings.
+    Configure,
 }
 
 impl fmt::Display for NodeStep {
@@ -65,6 +67,15 @@ pub enum WaitReason {
     NoSource,
     #[error("{0}. A control plane with that kubeboot goes on. If there is none: kubeboot upgrade override")]
     NewerReport(NewerData),
+    #[error("the text of the settings is invalid")]
+    InvalidSettings,
+    #[error(
+        "the release of {0} is too old for these settings. Fix: kubeboot upgrade RELEASE --cluster, or if that machine \
+         is lost: kubeboot node remove {0}"
+    )]
+    ReleaseTooOld(String),
+    #[error("a release is being rolled out")]
+    ReleaseFirst,
 }
 
 impl Rollout {
@@ -213,7 +224,7 @@ pub fn choose_next_nodes<'a>(
     }
     let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
     let mut due = rollout.list_due_nodes(nodes);
-    due.retain(|(node, _)| !holds_lease(node));
+    due.retain(|(node, _)| !holds_lease(node) && !state.has_settings_lease());
     let Some(&(next, step)) = due.first() else { return Ok(due) };
     if config.is_paused {
         return Err(WaitReason::Paused);

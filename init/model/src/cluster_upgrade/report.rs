@@ -1,11 +1,14 @@
 //! What each node says about itself, in an annotation of its Node. A worker may lie: it can skip its own turn, and
 //! it can hold up an upgrade.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::cluster_upgrade::settings::SettingsReport;
+use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::health::parse_node;
 use crate::newer_data::{NewerData, ReadError, parse_json};
 use crate::release::manifest::Digest;
@@ -44,6 +47,9 @@ pub struct NodeReport {
     /// Whether the node's kubeboot takes a release with etcd's next minor version. That of 0dd3f56 does not.
     #[serde(default)]
     pub takes_next_etcd: bool,
+    /// None if the node's kubeboot does not know the cluster's settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<SettingsReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +83,7 @@ impl NodeReport {
             files,
             lease: None,
             takes_next_etcd: true,
+            settings: None,
         })
     }
 }
@@ -104,6 +111,9 @@ pub struct ClusterNode {
     pub report: Option<NodeReport>,
     /// Why there is no `report`, although the node has written one.
     pub newer_report: Option<NewerReport>,
+    pub labels: BTreeMap<String, String>,
+    /// The labels and taints that the cluster's settings have given it.
+    pub marks: NodeMarks,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,6 +143,8 @@ impl ClusterNode {
             // A control plane that has no label yet must not be upgraded together with workers.
             report: report.ok().filter(|report| report.is_control_plane == is_control_plane),
             newer_report: newer.map(|reason| NewerReport { reason, effective_version: read_effective_version(node) }),
+            labels: Deserialize::deserialize(&node["metadata"]["labels"]).unwrap_or_default(),
+            marks: NodeMarks::read_record(node),
         }
     }
 

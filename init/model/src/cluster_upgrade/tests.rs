@@ -1,5 +1,7 @@
 //! Runs the controller against nodes that succeed, fail, lie and lose power.
 
+mod settings;
+
 use proptest::prelude::*;
 
 use crate::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
@@ -46,6 +48,7 @@ fn build_report(is_control_plane: bool, version: ReleaseVersion) -> NodeReport {
         files: vec![NEW],
         lease: None,
         takes_next_etcd: true,
+        settings: None,
     }
 }
 
@@ -61,6 +64,8 @@ impl Cluster {
             heartbeat: None,
             report: Some(build_report(index < 3, old)),
             newer_report: None,
+            labels: BTreeMap::new(),
+            marks: Default::default(),
         };
         let release =
             VerifiedRelease { manifest: sample::manifest(), digest: NEW, key: sample::keys().ids()[0], length: 1 };
@@ -112,6 +117,11 @@ impl Cluster {
                 (report.minor_step, report.effective_version) = (MinorStep::Finished, manifest.version)
             }
             (NodeStep::UpgradeKubelet, _) => report.minor_step = MinorStep::Complete,
+            (NodeStep::Configure, _) => {
+                let revision = &self.object.state.settings.as_ref().unwrap().revision;
+                report.settings.as_mut().unwrap().digest = revision.digest_parts(&lease.parts, node.is_control_plane);
+                node.marks = crate::cluster_upgrade::settings::marks::NodeMarks::from_parts(revision, &lease.parts);
+            }
             (NodeStep::RollBack, _) => *report = build_report(node.is_control_plane, self.old),
         }
         report.lease = Some((lease.number, progress));

@@ -93,7 +93,7 @@ impl fmt::Display for UpgradeEvent {
     }
 }
 
-fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
+pub(super) fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
     let lease = state.leases.get(&node.name);
     let progress = match (lease, &state.rollout) {
         (Some(lease), _) => match node.find_progress(lease.number) {
@@ -130,6 +130,7 @@ pub fn summarize_upgrade(object: &UpgradeObject, running: Option<(ReleaseVersion
     };
     let offer = |version| format!("A newer version is available: kubeboot upgrade {version} --cluster");
     let mut lines: Vec<_> = state.rollout.iter().map(|rollout| describe_rollout(rollout, object)).collect();
+    lines.extend(super::settings::view::describe_trouble(state));
     lines.extend(state.available.iter().filter(is_newer).map(offer));
     lines.extend(state.channel_problem.clone());
     lines

@@ -13,6 +13,7 @@ pub use welcome::{
     ReadyCluster, ReadyWorker, render_next_worker, render_no_role, render_prompt_help, render_requested_tokens,
 };
 
+use crate::settings::keys::{Effect, find_key};
 use crate::settings::pinned::SettingDifference;
 use crate::settings::{SettingError, SettingWarning};
 use crate::timeline::StepOutcome;
@@ -110,7 +111,11 @@ pub fn format_warning(warning: &SettingWarning, colors: ColorMode) -> String {
 
 /// Formats a line about a setting whose change is ignored, because the first boot pinned its value.
 pub fn format_ignored_setting(difference: &SettingDifference, colors: ColorMode) -> String {
-    format_note(&format!("{difference}. To apply it, start over: kubeboot --node ADDRESS reset"), colors)
+    let fix = match find_key(&difference.key).map(|key| key.effect) {
+        Some(Effect::Restart(_) | Effect::Reboot) => "To change it: kubeboot settings apply",
+        _ => "To apply it, start over: kubeboot --node ADDRESS reset",
+    };
+    format_note(&format!("{difference}. {fix}"), colors)
 }
 
 /// Formats a line that needs attention.

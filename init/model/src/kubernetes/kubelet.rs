@@ -36,6 +36,12 @@ pub fn reserves_memory(config: &str) -> bool {
     serde_saphyr::from_str::<Value>(config).is_ok_and(|config| config["systemReserved"]["memory"] == RESERVED_MEMORY)
 }
 
+/// Returns how many pods the kubelet admits.
+pub fn find_pod_limit(settings: &Settings) -> usize {
+    let given = settings.programs.kubelet.get("maxPods").and_then(Value::as_u64).filter(|limit| *limit > 0);
+    given.map_or(110, |limit| limit.try_into().unwrap_or(usize::MAX))
+}
+
 /// Renders the configuration file, the flags, and the logins for registries.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
     let (settings, directory) = (context.settings, paths::RENDERED_CONFIG);
@@ -176,6 +182,12 @@ fn build_config(context: &RenderContext<'_>) -> Value {
 /// Parses the taints of the setting `node.taints`, each `key[=value]:Effect`.
 fn parse_taints(context: &RenderContext<'_>) -> Vec<Value> {
     context.settings.node.taints.iter().filter_map(|text| parse_taint(text)).collect()
+}
+
+/// Whether two taints have the same key and effect. A node can have only one of them.
+pub fn is_same_taint(first: &str, second: &str) -> bool {
+    let identify = |text| parse_taint(text).map(|taint| json!([taint["key"], taint["effect"]]));
+    identify(first) == identify(second)
 }
 
 pub fn parse_taint(text: &str) -> Option<Value> {

@@ -15,6 +15,7 @@ pub mod pinned;
 pub mod platform;
 pub mod programs;
 pub mod redaction;
+pub mod revision;
 pub mod shared;
 mod spelling;
 pub mod syntax;

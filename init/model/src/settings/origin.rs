@@ -28,6 +28,8 @@ pub enum Source {
     Baked,
     /// The cluster that the machine joined, for settings that all nodes share.
     Cluster,
+    /// The text of the cluster's settings. Pinned settings never have this origin.
+    Revision,
     /// No source: the setting has its default.
     Default,
 }
@@ -42,7 +44,7 @@ impl Source {
             Source::KernelCommandLine => 2,
             Source::UserData { .. } => 3,
             Source::Baked => 4,
-            Source::Cluster => 5,
+            Source::Cluster | Source::Revision => 5,
             Source::Default => 6,
         }
     }
@@ -65,6 +67,7 @@ impl fmt::Display for Source {
             Source::UserData { file } => f.write_str(file),
             Source::Baked => f.write_str("baked into the image (kubeboot.toml)"),
             Source::Cluster => f.write_str("the cluster, at joining"),
+            Source::Revision => f.write_str("the cluster's settings"),
             Source::Default => f.write_str("the default"),
         }
     }

@@ -102,6 +102,7 @@ fn find_unpinned_key(key: &str, origin: &Origin) -> Option<UnpinnedKey> {
         | Source::KernelCommandLine
         | Source::Baked
         | Source::Cluster
+        | Source::Revision
         | Source::Default => match key {
             "admin" => Some(UnpinnedKey::Admin),
             "report" => Some(UnpinnedKey::Report),

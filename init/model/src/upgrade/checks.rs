@@ -35,6 +35,11 @@ pub struct ReleaseProcess {
     pub is_from_active_release: bool,
 }
 
+/// Counts the pods on the node. Each has one shim.
+pub fn count_pods(processes: &[ReleaseProcess]) -> usize {
+    processes.iter().filter(|process| process.program.starts_with("containerd-shim")).count()
+}
+
 /// Checks that a program runs, and only from the active release.
 pub fn check_program(program: &str, processes: &[ReleaseProcess]) -> HealthCheckResult {
     let instances = processes.iter().filter(|process| process.program == program);

@@ -82,6 +82,7 @@ impl ClientExchange {
             AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
                 source: ReleaseSource::Upload { length }, ..
             }) => length.saturating_mul(2),
+            AdminRequest::Maintenance(MaintenanceRequest::Settings { action }) => action.upload_length(),
             _ => 0,
         };
         Ok((ClientExchange { max_answer_length, remaining: Some(max_answer_length), upload_budget }, frame))
@@ -153,6 +154,7 @@ pub fn explain_older_node(request: &AdminRequest, error: RequestError) -> Reques
         AdminRequest::Maintenance(MaintenanceRequest::ResetTarget {} | MaintenanceRequest::Reset { .. }) => {
             ("reset", "reset it with kubeboot.reset=CLUSTER-ID on its kernel command line")
         }
+        AdminRequest::Maintenance(MaintenanceRequest::Settings { .. }) => ("settings", "all nodes with --cluster"),
         _ => return error,
     };
     let reason = format!("the node's release is too old for {command} with --node");

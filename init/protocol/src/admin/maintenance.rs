@@ -5,6 +5,7 @@ use model::cluster_upgrade::commands::UpgradeCommand;
 use model::cluster_upgrade::plan::ClusterPlan;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::facts::find_rfc1123_problem;
+use model::settings::revision::MAX_TEXT_LENGTH;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::plan::UpgradePlan;
 use model::upgrade::source::ReleaseSource;
@@ -38,23 +39,39 @@ pub enum MaintenanceRequest {
     /// Answer: [`model::cluster_upgrade::view::ClusterUpgradeView`].
     UpgradeStatus {},
     /// Answer: as for `UpgradeStatus`.
-    SteerUpgrade { command: UpgradeCommand },
+    SteerUpgrade {
+        command: UpgradeCommand,
+    },
     /// Answer: [`model::upgrade::status::ReleaseStatus`].
-    Rollback { reboot: bool, force: bool },
+    Rollback {
+        reboot: bool,
+        force: bool,
+    },
     /// Answer: [`model::upgrade::status::ReleaseStatus`].
     ReleaseList {},
     /// Reads the slots' files, and discards damaged ones. Answer: a [`model::health::HealthCheckResult`] for each.
     ReleaseVerify {},
     /// Answer: `{"node": …}`.
-    Node { name: String, action: NodeAction, drain_timeout: Option<u32>, force: bool },
+    Node {
+        name: String,
+        action: NodeAction,
+        drain_timeout: Option<u32>,
+        force: bool,
+    },
     /// Says what a drain or a stop would do to a node's pods. Answer: a list of sentences.
-    DrainWarnings { name: String, action: NodeAction, drain_timeout: Option<u32> },
+    DrainWarnings {
+        name: String,
+        action: NodeAction,
+        drain_timeout: Option<u32>,
+    },
     /// Answer: a list with the new [`model::etcd::snapshots::Snapshot`].
     EtcdSnapshot {},
     /// Answer: the list of all snapshots.
     EtcdList {},
     /// Answer: the list of the remaining snapshots.
-    EtcdDelete { snapshot: String },
+    EtcdDelete {
+        snapshot: String,
+    },
     /// Answer: `{"restored": …}`. The machine reboots.
     EtcdRestore {
         snapshot: String,
@@ -73,7 +90,44 @@ pub enum MaintenanceRequest {
     /// Says which machine a reset would erase. Answer: [`ResetTarget`].
     ResetTarget {},
     /// Only the node with this name accepts it. Answer: `{}`.
-    Reset { name: String, action: ResetAction },
+    Reset {
+        name: String,
+        action: ResetAction,
+    },
+    Settings {
+        action: SettingsAction,
+    },
+}
+
+/// What to do with the cluster's settings. A text is an upload of `length` bytes, because it may not fit into a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum SettingsAction {
+    /// Answer: `{"text": …}`.
+    Get,
+    /// Answer: [`model::cluster_upgrade::view::ClusterUpgradeView`].
+    Status,
+    /// Answer: [`model::cluster_upgrade::settings::diff::SettingsDiff`].
+    Diff { length: u64 },
+    /// Times that are left out are those of the upgrade's configuration. Answer: as for `Status`.
+    Apply { length: u64, hold: Option<u32>, timeout: Option<u32> },
+    /// Applies the last good text. Answer: as for `Status`.
+    Rollback,
+    /// Makes this machine go back, without the cluster. Answer: `{}`.
+    RollbackLocal,
+}
+
+impl SettingsAction {
+    pub fn upload_length(self) -> u64 {
+        match self {
+            Self::Diff { length } | Self::Apply { length, .. } => length,
+            Self::Get | Self::Status | Self::Rollback | Self::RollbackLocal => 0,
+        }
+    }
+
+    fn is_allowed_on_workers(self) -> bool {
+        matches!(self, Self::Status | Self::RollbackLocal)
+    }
 }
 
 /// The node that an admin is asked about before a reset.
@@ -123,6 +177,7 @@ impl MaintenanceRequest {
     pub fn is_allowed_on_workers(&self) -> bool {
         match self {
             Self::Upgrade { cluster, .. } => !cluster,
+            Self::Settings { action } => action.is_allowed_on_workers(),
             Self::UpgradeStatus {}
             | Self::Rollback { .. }
             | Self::ReleaseList {}
@@ -144,6 +199,7 @@ impl MaintenanceRequest {
         match self {
             Self::Upgrade { cluster, .. } => *cluster,
             Self::SteerUpgrade { .. } => true,
+            Self::Settings { action } => !action.is_allowed_on_workers(),
             // Whom the last known list names could also get the keys by a restore.
             Self::Backup { without_api, .. } => !without_api,
             Self::UpgradeStatus {}
@@ -187,6 +243,14 @@ impl MaintenanceRequest {
                 UpgradeCommand::TrustKeys(_) => "release trust",
                 UpgradeCommand::Configure(_) => "upgrade configure",
             }),
+            Self::Settings { action } => String::from(match action {
+                SettingsAction::Get => "settings get",
+                SettingsAction::Status => "settings status",
+                SettingsAction::Diff { .. } => "settings diff FILE",
+                SettingsAction::Apply { .. } => "settings apply FILE",
+                SettingsAction::Rollback => "settings rollback",
+                SettingsAction::RollbackLocal => "settings rollback --local",
+            }),
             Self::ReleaseList {} => "release list".to_owned(),
             Self::ReleaseVerify {} => "release verify".to_owned(),
             Self::Node { name, action, force, .. } => {
@@ -216,6 +280,9 @@ impl MaintenanceRequest {
             Self::SteerUpgrade { .. } => "The cluster's upgrade was not changed",
             Self::Upgrade { .. } => "The machine was not upgraded",
             Self::Rollback { .. } => "The machine was not rolled back",
+            Self::Settings { action: SettingsAction::Get | SettingsAction::Status } => "The settings can't be shown",
+            Self::Settings { action: SettingsAction::Diff { .. } } => "The settings were not compared",
+            Self::Settings { .. } => "The settings were not changed",
             Self::ReleaseList {} => "The releases can't be listed",
             Self::ReleaseVerify {} => "The releases can't be verified",
             Self::Node { action: NodeAction::Drain, .. } => "The node was not drained",
@@ -234,10 +301,13 @@ impl MaintenanceRequest {
 
     /// Checks the request's limits. The error has the reason and the fix.
     pub(super) fn validate(&self) -> Result<(), (String, &'static str)> {
+        let trial_times = match self {
+            Self::Upgrade { options, .. } => [Some(options.hold), Some(options.timeout)],
+            Self::Settings { action: SettingsAction::Apply { hold, timeout, .. } } => [*hold, *timeout],
+            _ => [None; 2],
+        };
         match self {
-            Self::Upgrade { options, .. }
-                if ![options.hold, options.timeout].iter().all(|time| TRIAL_SECONDS.contains(time)) =>
-            {
+            _ if !trial_times.iter().flatten().all(|time| TRIAL_SECONDS.contains(time)) => {
                 let reason = format!("expected times of {} to {} s", TRIAL_SECONDS.start(), TRIAL_SECONDS.end());
                 Err((reason, "give another --hold or --timeout."))
             }
@@ -246,6 +316,9 @@ impl MaintenanceRequest {
                 if !(1..=MAX_DRAIN_TIMEOUT).contains(&u64::from(*seconds)) =>
             {
                 Err((format!("pods have 1 to {MAX_DRAIN_TIMEOUT} s to move"), "give another --drain-timeout."))
+            }
+            Self::Settings { action } if action.upload_length() > MAX_TEXT_LENGTH as u64 => {
+                Err((format!("the text has more than {MAX_TEXT_LENGTH} bytes"), "shorten it."))
             }
             Self::Upgrade { options: UpgradeOptions { lease: Some(_), .. }, .. } => {
                 Err(("only the cluster grants an upgrade lease".to_owned(), "add --cluster."))

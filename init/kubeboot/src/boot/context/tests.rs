@@ -9,7 +9,7 @@ fn build_config(role: Role, token: Option<Token>, join: &[&str]) -> EffectiveCon
     let join = join.iter().map(|host| (*host).to_owned()).collect();
     let settings = Settings { role: Some(role), join, ..Settings::default() };
     let pinned = PinnedSettings { format: 1, settings: settings.clone(), origins: Default::default() };
-    EffectiveConfig { pinned, settings, token, is_node: false }
+    EffectiveConfig { own_settings: None, pinned, settings, token, is_node: false }
 }
 
 #[test]

@@ -11,8 +11,8 @@ use model::health::control_planes::{self, ControlPlane};
 use model::health::{self, HealthCheckResult, network_policies};
 use model::kubernetes::addons::describe_newer_addons;
 use model::paths;
-use model::settings::NetworkBackend;
 use model::settings::description::{DescribedSetting, describe_settings};
+use model::settings::{NetworkBackend, Origin, Source};
 use model::slots::{ActiveRelease, Slots};
 use model::token::compute_fingerprint;
 use model::upgrade::status::UpgradeProgress;
@@ -251,8 +251,14 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
     }
     (status.certificates, status.now) = renewal::list_certificates(root, this_node);
     status.upkeep = upkeep::run_checks(root, this_node, (&status.certificates, status.now), is_api_silent);
+    let record =
+        node::revision::read_record(root).inspect_err(|it| status.problems.push(it.to_string())).unwrap_or_default();
+    status.cluster_upgrade.extend(record.describe_state(node::revision::read_request(root)));
     if with_settings {
-        status.settings = describe_settings(&this_node.settings, &this_node.pinned.origins);
+        let mut origins = this_node.pinned.origins.clone();
+        let changed = record.overlay.merge_layers().into_iter().filter(|_| this_node.settings.revision.is_some());
+        origins.extend(changed.map(|(key, _)| (key, Origin::from_source(Source::Revision))));
+        status.settings = describe_settings(&this_node.settings, &origins);
     }
 }
 

@@ -1,28 +1,22 @@
 //! `kubeboot upgrade --cluster`, and the subcommands that follow and steer a cluster's upgrade.
 
-use std::time::Duration;
-
 use model::cluster_upgrade::NodeFailure;
 use model::cluster_upgrade::commands::UpgradeCommand;
 use model::cluster_upgrade::config::CONFIG_KEYS;
 use model::cluster_upgrade::view::ClusterUpgradeView;
-use model::console_text::LastMessage;
 use model::exit::Exit;
+use protocol::admin::RequestError;
 use protocol::admin::maintenance::MaintenanceRequest;
-use protocol::admin::{AdminRequest, RequestError};
-use protocol::enrolment::api_server_releases::MAX_CONTROL_PLANES;
 use serde_json::json;
 
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, print_json, print_result};
-use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
+use crate::cli::rollout::ControlPlanes;
+use crate::cli::target::Target;
 use crate::cli::upgrade::{Args, UpgradeAnswer, print_progress, send_release};
-use crate::sys::{clock, wait};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(4);
-/// `--wait` gives up after this time without a new event.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+const STATUS: MaintenanceRequest = MaintenanceRequest::UpgradeStatus {};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ClusterCommand {
@@ -118,7 +112,7 @@ pub(in crate::cli) fn steer_upgrade(
     wait: bool,
     output: OutputFormat,
 ) -> Result<Exit, CommandError> {
-    let (mut control_planes, mut view) = ControlPlanes::find(target)?;
+    let (mut control_planes, mut view) = ControlPlanes::find(target, STATUS)?;
     let mut records = view.render_records();
     if let Some(command) = command {
         view = control_planes.choose_reachable()?.call(MaintenanceRequest::SteerUpgrade { command })?;
@@ -126,87 +120,29 @@ pub(in crate::cli) fn steer_upgrade(
     }
     print_progress(output, &records);
     match wait {
-        true => control_planes.follow_rollout(view.history.last().map_or(0, |event| event.number + 1), output),
+        true => conclude_rollout(
+            &control_planes.follow_rollout(view.history.last().map_or(0, |it| it.number + 1), output)?,
+            output,
+        ),
         false => print_result(output, &view, &view.render()).map(|()| Exit::Success),
     }
 }
 
 pub(super) fn upgrade_cluster(args: &Args, target: &Target) -> Result<Exit, CommandError> {
-    let (mut control_planes, mut answer) = (ControlPlanes::find(target)?.0, UpgradeAnswer::default());
+    let (mut control_planes, mut answer) = (ControlPlanes::find(target, STATUS)?.0, UpgradeAnswer::default());
     match (send_release(args, control_planes.choose_reachable()?, &mut answer), answer.requested) {
         (Err(error), _) if args.output == OutputFormat::Json && answer.cluster_plan.is_some() => {
             print_json(&json!({"plan": answer.cluster_plan, "error": error.to_json("upgrade")})).map(|()| error.exit)
         }
         (Err(error), _) => Err(error),
-        (Ok(_), Some(number)) if args.wait => control_planes.follow_rollout(number, args.output),
+        (Ok(_), Some(number)) if args.wait => {
+            conclude_rollout(&control_planes.follow_rollout(number, args.output)?, args.output)
+        }
         (Ok(exit), requested) => {
             let text = requested.map_or("", |_| "The upgrade begins. To follow it: kubeboot upgrade status --wait");
             print_result(args.output, &json!({"plan": answer.cluster_plan}), text).map(|()| exit)
         }
     }
-}
-
-/// The control planes, the one to ask first in front. Each of them is away for a while during an upgrade.
-struct ControlPlanes(Vec<Target>);
-
-impl ControlPlanes {
-    /// Asks any node.
-    fn find(target: &Target) -> Result<(Self, ClusterUpgradeView), CommandError> {
-        let connection = target.connect(RequestScope::Machine)?;
-        let cluster = connection.cluster().cloned();
-        let view: ClusterUpgradeView =
-            connection.call(&AdminRequest::Maintenance(MaintenanceRequest::UpgradeStatus {}))?;
-        let nodes = view.nodes.iter().filter(|node| node.is_control_plane).take(MAX_CONTROL_PLANES);
-        let mut targets: Vec<_> =
-            nodes.filter_map(|node| Some(target.redirect_to(node.address?, cluster.as_ref()?))).collect();
-        targets.insert(if view.is_from_control_plane { 0 } else { targets.len() }, target.clone());
-        Ok((ControlPlanes(targets), view))
-    }
-
-    fn choose_reachable(&mut self) -> Result<&Target, CommandError> {
-        self.fetch_view().map(|_| &self.0[0])
-    }
-
-    fn fetch_view(&mut self) -> Result<ClusterUpgradeView, CommandError> {
-        let ask = |target: &Target| target.call(MaintenanceRequest::UpgradeStatus {});
-        ask(&self.0[0]).or_else(|error| {
-            let (index, view) =
-                (1..self.0.len()).find_map(|index| Some((index, ask(&self.0[index]).ok()?))).ok_or(error)?;
-            self.0.rotate_left(index);
-            Ok(view)
-        })
-    }
-
-    /// Prints the events from the number `next` on, and what the holders of the lease do.
-    fn follow_rollout(&mut self, mut next: u64, output: OutputFormat) -> Result<Exit, CommandError> {
-        let (mut last_activity, mut last_event) = (LastMessage::default(), clock::monotonic());
-        while clock::monotonic() < last_event + STALL_TIMEOUT {
-            let (view, first) = (self.fetch_view(), next);
-            for event in view.iter().flat_map(|view| &view.history).filter(|event| event.number >= first) {
-                print_progress(output, &event.to_string());
-                (next, last_event) = (event.number.saturating_add(1), clock::monotonic());
-            }
-            let activity = match view {
-                Ok(view) if !view.is_running => return conclude_rollout(&view, output),
-                Ok(view) => describe_activity(&view),
-                Err(error) if error.report.state == UNREADABLE_ANSWER_STATE => format!("  {}", error.report.to_line()),
-                Err(_) => "  no control plane answers".to_owned(),
-            };
-            if last_activity.update(&activity) {
-                print_progress(output, &activity);
-            }
-            wait::sleep(POLL_INTERVAL);
-        }
-        let (reason, fix) = ("nothing has happened for two hours", "see what it waits for: kubeboot upgrade status");
-        let error = RequestError::new(Exit::Timeout, "The cluster's upgrade has not ended", reason, fix);
-        Err(error.with_state("It continues by itself.").into())
-    }
-}
-
-fn describe_activity(view: &ClusterUpgradeView) -> String {
-    let holders =
-        view.nodes.iter().filter(|node| node.holds_lease).map(|node| format!("  {}: {}\n", node.name, node.progress));
-    holders.chain(view.waits_for.iter().map(|reason| format!("  no further node begins, because {reason}\n"))).collect()
 }
 
 fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<Exit, CommandError> {

@@ -249,7 +249,7 @@ impl<S: AnswerSink> AnswerSink for UploadingSink<S> {
     }
 }
 
-fn print_progress(output: OutputFormat, text: &str) {
+pub(super) fn print_progress(output: OutputFormat, text: &str) {
     if output == OutputFormat::Text {
         // The upgrade goes on without a reader.
         let _ = print_text(&sanitize_lines(text));

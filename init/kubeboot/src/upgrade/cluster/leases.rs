@@ -18,6 +18,7 @@ use crate::api_client::paging::PAGE_LENGTH;
 use crate::sys::clock;
 use crate::sys::error::HostError;
 use crate::upgrade::cluster::store;
+use crate::upgrade::settings::cluster::apply_marks;
 
 /// The Nodes of up to this many holders are read one by one.
 const MAX_SINGLE_READS: usize = 10;
@@ -28,8 +29,8 @@ const MAX_CORRECTIONS: usize = 8;
 pub struct LeaseController {
     /// The Nodes as they were last read, by name.
     nodes: BTreeMap<String, ClusterNode>,
-    /// The number and the phase of the rollout for which they were listed.
-    rollout: Option<(u64, RolloutPhase)>,
+    /// What they were listed for: the number and the phase of a release's rollout, and the number of a revision's.
+    rollout: (Option<(u64, RolloutPhase)>, Option<u64>),
     listed_count: usize,
 }
 
@@ -42,7 +43,7 @@ impl LeaseController {
             self.read_again(api, &leases.keys().cloned().collect())?;
             let holders: Vec<_> = leases.keys().filter_map(|name| self.nodes.get(name).cloned()).collect();
             if only_waits_for_holders(&object, &holders) {
-                return Ok(0);
+                return apply_marks(api, &object.state, &self.nodes).map(|()| 0);
             }
         }
         self.listed_count = 0;
@@ -52,11 +53,13 @@ impl LeaseController {
             Ok::<_, Infallible>(())
         };
         let Ok(()) = store::update_object_with(api, |object| this.borrow_mut().read_nodes(api, object), advance)?;
+        apply_marks(api, &object.state, &self.nodes)?;
         Ok(self.listed_count.try_into().unwrap_or(u32::MAX))
     }
 
     fn read_nodes(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<Vec<ClusterNode>, HostError> {
         let rollout = object.state.rollout.as_ref().map(|rollout| (rollout.number, rollout.phase));
+        let rollout = (rollout, object.state.settings.as_ref().map(|settings| settings.number));
         let has_few_leases = object.parse_config().is_ok_and(|config| config.max_unavailable <= MAX_SINGLE_READS);
         let may_remember = rollout == self.rollout && has_few_leases && self.nodes.len() > PAGE_LENGTH;
         if !may_remember || !self.read_next_holders(api, object)? {

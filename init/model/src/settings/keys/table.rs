@@ -4,6 +4,8 @@ use crate::settings::keys::{CREDENTIALS_KEY, CREDENTIALS_SECRET_KEY, Effect, Sco
 
 const AGENT: &str = "kubeboot-agent";
 const API_SERVER: &str = "kube-apiserver";
+const CONTROLLER_MANAGER: &str = "kube-controller-manager";
+const SCHEDULER: &str = "kube-scheduler";
 const PROXY_READERS: Effect = Effect::Restart(&["containerd", AGENT, API_SERVER]);
 const IDENTITY: Effect = Effect::Never("the cluster knows the machine by it");
 const FIRST_BOOT: Effect = Effect::Never("only a first boot uses it");
@@ -246,7 +248,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "controller-manager.extra-args",
         value_type: ValueType::Pairs,
         scope: Scope::ControlPlane,
-        effect: Effect::Restart(&["kube-controller-manager"]),
+        effect: Effect::Restart(&[CONTROLLER_MANAGER]),
         expected: "`flag=value`, a flag of kube-controller-manager",
         default: "none",
         doc: "Further flags of the controller-manager, as `api.extra-args`. `controllers` adds to the default.",
@@ -256,7 +258,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "scheduler.extra-args",
         value_type: ValueType::Pairs,
         scope: Scope::ControlPlane,
-        effect: Effect::Restart(&["kube-scheduler"]),
+        effect: Effect::Restart(&[SCHEDULER]),
         expected: "`flag=value`, a flag of kube-scheduler",
         default: "none",
         doc: "Further flags of the scheduler, as `api.extra-args`.",
@@ -289,7 +291,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "feature-gates",
         value_type: ValueType::Map,
         scope: Scope::Node,
-        effect: Effect::Restart(&["kubelet", "kube-proxy", API_SERVER]),
+        effect: Effect::Restart(&["kubelet", "kube-proxy", API_SERVER, CONTROLLER_MANAGER, SCHEDULER]),
         expected: "`Name=true` or `Name=false`, a feature gate of Kubernetes",
         default: "none",
         doc: "Feature gates for all programs of Kubernetes on the node. A gate in a program's own flags or \
@@ -300,7 +302,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "metrics.listen",
         value_type: ValueType::Text,
         scope: Scope::Node,
-        effect: Effect::Restart(&["kube-proxy", "etcd"]),
+        effect: Effect::Restart(&["kube-proxy", "etcd", CONTROLLER_MANAGER, SCHEDULER]),
         expected: "loopback or network",
         default: "loopback",
         doc: "With `network`, Prometheus can scrape the node's address: ports 10257 (controller-manager) and 10259 \
@@ -312,7 +314,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "cloud-provider",
         value_type: ValueType::Text,
         scope: Scope::Node,
-        effect: Effect::Restart(&["kubelet", "kube-controller-manager"]),
+        effect: Effect::Restart(&["kubelet", CONTROLLER_MANAGER]),
         expected: "none or external",
         default: "none",
         doc: "With `external`, a new node is tainted until the cloud-controller-manager that you install has \

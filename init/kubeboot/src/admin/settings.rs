@@ -1,0 +1,137 @@
+//! Handles `kubeboot settings`.
+
+use std::convert::Infallible;
+
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::order::WaitReason;
+use model::cluster_upgrade::report::ClusterNode;
+use model::cluster_upgrade::settings::{self, diff::SettingsDiff};
+use model::cluster_upgrade::view::ClusterUpgradeView;
+use model::exit::Exit;
+use model::settings::SettingError;
+use model::upgrade::UpgradeOptions;
+use protocol::admin::RequestError;
+use protocol::admin::maintenance::SettingsAction;
+use serde_json::{Value, json};
+
+use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, refuse, run_with_keepalives};
+use crate::admin::output::{AnswerSink, write_json};
+use crate::admin::service::Caller;
+use crate::api_client::ApiClient;
+use crate::node::{ThisNode, revision};
+use crate::sys::clock;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::upgrade::cluster::store;
+use crate::upgrade::settings::cluster::{self, RevisionError};
+use crate::upgrade::settings::requests;
+
+impl From<RevisionError> for MaintenanceError {
+    fn from(error: RevisionError) -> Self {
+        let bad_input = RequestError::new(Exit::BadInput, "", &error, "create the Secret first.");
+        match error {
+            RevisionError::Invalid(errors) => MaintenanceError::Explained(RequestError {
+                why: errors.iter().map(ToString::to_string).collect(),
+                fix: errors.iter().map(SettingError::describe_fix).collect(),
+                ..bad_input
+            }),
+            RevisionError::Secret(_) => MaintenanceError::Explained(bad_input),
+            RevisionError::Api(error) => HostError::from(error).into(),
+        }
+    }
+}
+
+pub(super) fn handle_action(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    caller: &Caller,
+    action: SettingsAction,
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let mut text = vec![0; action.upload_length() as usize];
+    if !text.is_empty() {
+        sink.read_upload(0, &mut text).map_err(HostError::from)?;
+    }
+    let text = String::from_utf8(text).map_err(|_| refuse("the text is not in UTF-8", "save it as UTF-8."))?;
+    let answer = run_with_keepalives(sink, || -> Result<Value, MaintenanceError> {
+        let api = this_node.api_client(root).map_err(HostError::from)?;
+        let cluster = Cluster { api: &api, this_node, admin: &caller.name };
+        match action {
+            SettingsAction::Get => {
+                let config_map = api.get_optional(settings::PATH).map_err(HostError::from)?.unwrap_or_default();
+                Ok(json!({"text": config_map["data"][settings::TEXT_KEY].as_str().unwrap_or_default()}))
+            }
+            SettingsAction::Status => cluster.show_status(),
+            SettingsAction::Diff { .. } => {
+                let state = store::read_object(&api)?.state;
+                let revision = cluster::build_revision(&api, &state, &text)?;
+                Ok(json!(SettingsDiff::new(&state, &revision, &store::list_nodes(&api, "")?)))
+            }
+            SettingsAction::Apply { hold, timeout, .. } => cluster.apply_text(&text, hold, timeout),
+            SettingsAction::Rollback => cluster.roll_back(),
+            SettingsAction::RollbackLocal => roll_back_machine(root).map(|()| json!({})),
+        }
+    })?;
+    Ok(write_json(sink, &answer)?)
+}
+
+struct Cluster<'a> {
+    api: &'a ApiClient,
+    this_node: &'a ThisNode,
+    admin: &'a str,
+}
+
+impl Cluster<'_> {
+    fn build_view(&self, object: &UpgradeObject, nodes: &[ClusterNode]) -> Value {
+        json!(ClusterUpgradeView::of_settings(object, nodes, &self.this_node.node.name, clock::unix_seconds()))
+    }
+
+    /// The status of a text that kubectl has just written must not be that of the one before.
+    fn read_current_object(&self) -> Result<UpgradeObject, HostError> {
+        if self.this_node.is_control_plane() {
+            cluster::adopt_text(self.api, &store::read_object(self.api)?, false)?;
+        }
+        store::read_object(self.api)
+    }
+
+    fn show_status(&self) -> Result<Value, MaintenanceError> {
+        Ok(self.build_view(&self.read_current_object()?, &store::list_nodes(self.api, "")?))
+    }
+
+    fn apply_text(&self, text: &str, hold: Option<u32>, timeout: Option<u32>) -> Result<Value, MaintenanceError> {
+        let (object, nodes) = (store::read_object(self.api)?, store::list_nodes(self.api, "")?);
+        let revision = cluster::build_revision(self.api, &object.state, text)?;
+        if let Some(node) = nodes.iter().find(|node| node.is_too_old_for(&revision)) {
+            let why = vec![WaitReason::ReleaseTooOld(node.name.clone()).to_string()];
+            let error = RequestError { why, fix: Vec::new(), ..RequestError::new(Exit::Rejected, "", "", "") };
+            return Err(MaintenanceError::Explained(error));
+        }
+        let usual = object.parse_config().map_or(UpgradeOptions::DEFAULT, |config| config.options);
+        let options =
+            UpgradeOptions { hold: hold.unwrap_or(usual.hold), timeout: timeout.unwrap_or(usual.timeout), ..usual };
+        cluster::write_text(self.api, text).map_err(HostError::from)?;
+        let adopt = |object: &mut UpgradeObject, nodes: &[ClusterNode]| {
+            object.state.adopt_revision(revision.clone(), Some((self.admin, options)), usual, clock::unix_seconds());
+            Ok::<_, Infallible>(self.build_view(object, nodes))
+        };
+        let Ok(view) = store::update_object_with(self.api, |_| Ok(nodes.clone()), adopt)?;
+        Ok(view)
+    }
+
+    fn roll_back(&self) -> Result<Value, MaintenanceError> {
+        match self.read_current_object()?.state.find_rollback_text() {
+            Some(text) => self.apply_text(text, None, None),
+            None => Err(refuse("the cluster knows no earlier settings", "apply others: kubeboot settings apply FILE")),
+        }
+    }
+}
+
+fn roll_back_machine(root: &SystemRoot) -> Result<(), MaintenanceError> {
+    if revision::read_request(root).is_some() {
+        return Err(refuse("settings are on trial", "wait: the machine goes back by itself if they fail."));
+    }
+    if !requests::request_return(root)? {
+        return Err(refuse("the machine has only the settings of its first boot", "see them: kubeboot status --why"));
+    }
+    Ok(())
+}

@@ -1,0 +1,238 @@
+//! `kubeboot reconfigure`: tries other settings on this node, and goes back if they fail. It takes its order from
+//! `upgrade/settings/requests.rs`, and needs neither the cluster nor a write to `/var` to go back.
+
+mod switch;
+mod watch;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use model::cluster_upgrade::limit_text;
+use model::cluster_upgrade::report::StepProgress;
+use model::exit::Exit;
+use model::kubernetes::kubelet::find_pod_limit;
+use model::paths;
+use model::settings::Settings;
+use model::settings::revision::Overlay;
+use model::settings::revision::effects::{hold_back_for_boot, needs_trial};
+use model::settings::revision::record::{Attempt, ChangeKind, ChangeRequest};
+use model::timeline::StepOutcome;
+use model::upgrade::checks::count_pods;
+use model::upgrade::trial::TrialOutcome;
+use tracing::{error, info, warn};
+
+use crate::cluster::maintenance;
+use crate::etcd;
+use crate::machine::steps::report_step;
+use crate::node::{ThisNode, revision};
+use crate::reconfigure::watch::Baseline;
+use crate::release::staging::lock_maintenance;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, wait};
+use crate::upgrade::processes::list_release_processes;
+use crate::upgrade::settings::checks::check_servers;
+use crate::upgrade::supervisor_channel::read_release_status;
+
+/// How long a change waits for an upgrade or a drain of this machine, or for the other control planes.
+const TURN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// How long a mirror or a proxy may fail to answer.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+const RETURN_ATTEMPTS: usize = 3;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {}
+
+/// Exits with a failure only if systemd has to start it again.
+pub fn run(_: &Args) -> Exit {
+    let root = SystemRoot::host();
+    let Some(request) = revision::read_request(&root) else { return Exit::Success };
+    let outcome = Change::prepare(&root, request).and_then(Change::carry_out);
+    if let Err(error) = outcome {
+        let reason = limit_text(&error.to_string());
+        report_step(&root, &format!("settings: rolled back: {reason}"), StepOutcome::Failed, Duration::ZERO);
+        warn!("{reason}");
+        if let Err(error) = revision::update_record(&root, |record| record.conclude(StepProgress::Failed(reason))) {
+            warn!("{error}");
+        }
+    }
+    match files::remove_file(&root.path(paths::REVISION_REQUEST)) {
+        Ok(_) => Exit::Success,
+        Err(error) => {
+            error!("{}: {error}", paths::REVISION_REQUEST);
+            Exit::Failure
+        }
+    }
+}
+
+struct Change<'a> {
+    root: &'a SystemRoot,
+    request: ChangeRequest,
+    /// The node as it was when this program started.
+    this_node: ThisNode,
+    own: Settings,
+}
+
+impl<'a> Change<'a> {
+    fn prepare(root: &'a SystemRoot, request: ChangeRequest) -> Result<Self, HostError> {
+        let this_node = ThisNode::load(root)?;
+        Ok(Change { root, request, own: revision::keep_own_settings(root, &this_node.settings)?, this_node })
+    }
+
+    /// Returns the settings that an overlay gives the running node, and the keys that wait for a boot.
+    fn build_settings(&self, overlay: &Overlay) -> Result<(Settings, Vec<String>), HostError> {
+        let mut settings = overlay.apply_to(&self.own).map_err(HostError::unexpected)?;
+        let pending = hold_back_for_boot(&mut settings, &self.this_node.settings);
+        Ok((settings, pending))
+    }
+
+    /// Publishes what this program is doing.
+    fn announce(&self, activity: &str) {
+        let request = ChangeRequest { activity: Some(limit_text(activity)), ..self.request.clone() };
+        if revision::read_request(self.root).as_ref() != Some(&request) {
+            info!("{activity}");
+            let _ = revision::write_volatile_json(self.root, paths::REVISION_REQUEST, &request);
+        }
+    }
+
+    /// After an error, the node has its last good settings.
+    fn carry_out(self) -> Result<(), HostError> {
+        let (wanted, pending) = self.build_settings(&self.request.overlay)?;
+        let was_cut_short = self.request.activity.is_some();
+        self.announce("preparing");
+        match self.request.kind {
+            ChangeKind::Live if was_cut_short => {
+                self.go_back(&wanted, &self.build_settings(&revision::read_record(self.root)?.overlay)?.0)?;
+                Err(HostError::unexpected("the trial was interrupted, because its program has ended"))
+            }
+            ChangeKind::Live => self.try_live(&wanted, pending),
+            ChangeKind::Boot => self.judge_boot(),
+            ChangeKind::Return => self.return_for_admin(&wanted, pending),
+        }
+    }
+
+    fn commit(&self, pending: Vec<String>, reason: &str) -> Result<(), HostError> {
+        let waiting = pending.iter().map(|key| format!("; {key} waits for a reboot")).collect::<String>();
+        revision::update_record(self.root, |record| {
+            record.commit(self.request.overlay.clone(), pending);
+            record.conclude(StepProgress::Done);
+        })?;
+        report_step(self.root, &format!("settings: committed: {reason}{waiting}"), StepOutcome::Done, Duration::ZERO);
+        Ok(())
+    }
+
+    fn try_live(&self, wanted: &Settings, pending: Vec<String>) -> Result<(), HostError> {
+        let running = &self.this_node.settings;
+        let restarts = switch::list_restarts(self.root, &self.this_node, running, wanted)?;
+        let _lock = self.await_turn(&restarts)?;
+        if !needs_trial(running, wanted) {
+            self.commit(pending, "no program has other files")?;
+            return switch::switch_settings(self.root, &self.this_node, (running, wanted), false);
+        }
+        self.check_beforehand(wanted)?;
+        self.announce("observing which health checks pass before the change");
+        let baseline = Baseline::observe(self.root, &restarts)?;
+        if restarts.contains("etcd") {
+            etcd::hand_over_leadership(self.root, &self.this_node);
+        }
+        report_step(self.root, "settings: the trial begins", StepOutcome::Done, Duration::ZERO);
+        let start = clock::monotonic();
+        let tried = switch::switch_settings(self.root, &self.this_node, (running, wanted), false).and_then(|()| {
+            report_step(self.root, "settings: applied", StepOutcome::Done, clock::monotonic() - start);
+            match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
+                TrialOutcome::Passed(reason) => self.commit(pending, &reason),
+                TrialOutcome::Failed(reason) | TrialOutcome::Unclear(reason) => Err(HostError::unexpected(reason)),
+            }
+        });
+        if tried.is_err() {
+            self.go_back(wanted, running)?;
+            baseline.await_recovery(self.root, &self.request.options);
+        }
+        tried
+    }
+
+    /// Returns the lock that keeps upgrades and reboots away.
+    fn await_turn(&self, restarts: &BTreeSet<&str>) -> Result<impl Sized, HostError> {
+        // A control plane that is down takes nothing from the others.
+        let stops_api = (restarts.contains("etcd") || restarts.contains("kube-apiserver"))
+            && matches!(self.this_node.api_client(self.root)?.get_text("/readyz"), Ok((200, _)));
+        let take_turn = || {
+            if !read_release_status(self.root)?.is_settled() {
+                return Err(HostError::unexpected("the machine is being upgraded"));
+            }
+            stops_api.then(|| etcd::check_other_control_planes(self.root, &self.this_node)).transpose()?;
+            lock_maintenance(self.root)
+        };
+        Ok(wait::wait_until("the node's turn", TURN_TIMEOUT, Duration::from_secs(2), || {
+            take_turn().map_err(|error| error.to_string()).inspect_err(|it| self.announce(&format!("waiting: {it}")))
+        })?)
+    }
+
+    /// Refuses what would do harm before a trial could see it.
+    fn check_beforehand(&self, wanted: &Settings) -> Result<(), HostError> {
+        let running = &self.this_node.settings;
+        let (pods, limit) = (count_pods(&list_release_processes(self.root)), find_pod_limit(wanted));
+        if limit < find_pod_limit(running) && limit < pods + 2 {
+            let reason = format!("maxPods {limit} has no room for the node's {pods} pods and the 2 of a trial");
+            return Err(HostError::unexpected(reason).context("nothing was changed"));
+        }
+        if (&wanted.registry, &wanted.egress) == (&running.registry, &running.egress) {
+            return Ok(());
+        }
+        self.announce("asking mirrors and proxies");
+        let broken = check_servers(self.root, running);
+        let is_excused = |check: &str| broken.iter().any(|before| before.check == check && !before.pass);
+        let checked = wait::wait_until("mirrors and proxies", SERVER_TIMEOUT, Duration::from_secs(2), || {
+            let failure = check_servers(self.root, wanted).into_iter().find(|it| !it.pass && !is_excused(&it.check));
+            failure.map_or(Ok(()), |failure| Err(format!("the {} fails: {}", failure.check, failure.observed)))
+        });
+        checked.map_err(|timeout| HostError::unexpected(timeout.last_seen)).context("nothing was changed")
+    }
+
+    /// A boot renders everything from the stored settings, so it is the last resort.
+    fn go_back(&self, from: &Settings, to: &Settings) -> Result<(), HostError> {
+        self.announce("going back to the last good settings");
+        let switch =
+            |_| switch::switch_settings(self.root, &self.this_node, (from, to), true).inspect_err(|it| warn!("{it}"));
+        if (0..RETURN_ATTEMPTS).map(switch).any(|result| result.is_ok()) {
+            return Ok(());
+        }
+        maintenance::stop_machine(self.root, "reboot")
+    }
+
+    fn judge_boot(&self) -> Result<(), HostError> {
+        let _lock = lock_maintenance(self.root).ok();
+        let record = revision::read_record(self.root)?;
+        let baseline = Baseline::of_new_node(&self.this_node);
+        let reason = match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
+            TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
+            // No value that waits for a boot disturbs the surroundings, so the next boot tries again.
+            TrialOutcome::Unclear(_) if record.pending.is_some() => return Ok(()),
+            TrialOutcome::Failed(reason) | TrialOutcome::Unclear(reason) => reason,
+        };
+        let fallback = record.pending.map_or(record.overlay, |pending| pending.fallback);
+        let (settings, pending) = self.build_settings(&fallback)?;
+        let stored = revision::update_record(self.root, |record| {
+            (record.overlay, record.pending) = (fallback, None);
+            record.conclude(StepProgress::Failed(limit_text(&reason)));
+        });
+        match stored.is_err() || pending.is_empty() {
+            true => self.go_back(&self.this_node.settings, &settings)?,
+            false => maintenance::stop_machine(self.root, "reboot")?,
+        }
+        Err(HostError::unexpected(reason))
+    }
+
+    /// The record comes first, so that a boot ends the return if nothing else does.
+    fn return_for_admin(&self, wanted: &Settings, pending: Vec<String>) -> Result<(), HostError> {
+        revision::update_record(self.root, |record| {
+            let outcome = Some(StepProgress::Failed("an admin has taken this revision back on the machine".to_owned()));
+            record.attempt = Some(Attempt { lease: None, digest: record.overlay.digest, outcome });
+            record.commit(self.request.overlay.clone(), pending);
+            record.previous = Overlay::default();
+        })?;
+        self.go_back(&self.this_node.settings, wanted)?;
+        report_step(self.root, "settings: rolled back by an admin", StepOutcome::Done, Duration::ZERO);
+        Ok(())
+    }
+}

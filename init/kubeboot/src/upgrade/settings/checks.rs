@@ -1,0 +1,138 @@
+//! Checks that settings are in effect, by asking the programs and the kernel, and that the servers in them answer.
+
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::time::Duration;
+
+use model::health::HealthCheckResult;
+use model::kubernetes::API_PORT;
+use model::kubernetes::kubeconfig::KUBELET_PATH;
+use model::paths;
+use model::settings::owned::drop_owned_fields;
+use model::settings::revision::effects::{build_token_review, find_ineffective_field, judge_token_review};
+use model::settings::{Settings, mask_url_credentials};
+use model::upgrade::checks::ReleaseProcess;
+use reqwest::tls::TlsInfo;
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde_json::Value;
+
+use crate::api_client::ApiClient;
+use crate::machine::sysctls::check_sysctl;
+use crate::node::ThisNode;
+use crate::release::web_client::ping_registry;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::tcp::check_port;
+use crate::sys::{files, http, process};
+
+const KUBELET_PORT: u16 = 10250;
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+fn build_result(check: String, result: Result<Result<String, String>, HostError>) -> HealthCheckResult {
+    HealthCheckResult::new(check, result.unwrap_or_else(|error| Err(error.to_string())))
+}
+
+/// Checks mirrors, proxies and logins. containerd passes over a dead mirror, and no health check pulls an image.
+pub fn check_servers(root: &SystemRoot, settings: &Settings) -> Vec<HealthCheckResult> {
+    let ping = |url: &str| ping_registry(root, settings, url).map(|login| login.map(|()| "it answers".to_owned()));
+    let name = |kind: &str, url: &str| format!("{kind} {}", mask_url_credentials(url));
+    let proxies = [&settings.egress.http_proxy, &settings.egress.https_proxy].into_iter().flatten();
+    let proxies = proxies.map(|url| build_result(name("proxy", url), check_proxy(url)));
+    let mirrors = settings.registry.mirrors.values().flatten().map(|url| build_result(name("mirror", url), ping(url)));
+    let registries = settings.registry.credentials.keys().filter(|registry| !registry.contains(['*', '/']));
+    // A registry itself may be out of reach for good, behind its mirror.
+    let logins = registries.filter_map(|it| Some(HealthCheckResult::new(name("login", it), ping(it).ok()?)));
+    proxies.chain(mirrors).chain(logins).collect()
+}
+
+fn check_proxy(url: &str) -> Result<Result<String, String>, HostError> {
+    let url = reqwest::Url::parse(url).map_err(HostError::unexpected)?;
+    let server = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+    let results: Vec<_> = server.to_socket_addrs()?.take(4).map(check_port).collect();
+    Ok(results.into_iter().min_by_key(Result::is_err).unwrap_or_else(|| Err("it has no address".to_owned())))
+}
+
+/// Asks the kernel, the kubelet and the API server about the node's settings.
+pub fn check_effects(root: &SystemRoot, this_node: &ThisNode) -> Vec<HealthCheckResult> {
+    let (programs, api) = (&this_node.settings.programs, &this_node.settings.api);
+    let mut results = Vec::new();
+    for (name, value) in &programs.sysctls {
+        results.push(HealthCheckResult::new(format!("sysctl {name}"), check_sysctl(root, name, value)));
+    }
+    results
+        .extend(programs.modules.iter().map(|name| build_result(format!("module {name}"), check_module(root, name))));
+    if !programs.kubelet.is_empty() {
+        results.push(build_result("kubelet.config".to_owned(), check_kubelet(root, this_node)));
+    }
+    if !this_node.is_control_plane() {
+        return results;
+    }
+    for issuer in api.authentication.get("jwt").and_then(Value::as_array).into_iter().flatten().map(|it| &it["issuer"])
+    {
+        let ask = |api: ApiClient| api.post("/apis/authentication.k8s.io/v1/tokenreviews", &build_token_review(issuer));
+        let result = this_node.api_client(root).and_then(ask).map(|answer| judge_token_review(&answer));
+        let check = format!("issuer {}", issuer["url"].as_str().unwrap_or_default());
+        results.push(build_result(check, result.map_err(HostError::from)));
+    }
+    if !api.extra_sans.is_empty() {
+        results.push(build_result("api.extra-sans".to_owned(), check_api_certificate(root, this_node)));
+    }
+    results
+}
+
+/// A module that is built into the kernel, or that has another name than its alias, may have no folder.
+fn check_module(root: &SystemRoot, name: &str) -> Result<Result<String, String>, HostError> {
+    let is_loaded = files::exists(&root.path("/sys/module").join(name.replace('-', "_")))
+        || process::capture_output("modprobe", &["--dry-run", "--first-time", name], TIMEOUT)?
+            .stderr
+            .contains("already");
+    Ok(if is_loaded {
+        Ok("it is loaded".to_owned())
+    } else {
+        Err("the image has no such module, or it does not load".to_owned())
+    })
+}
+
+fn check_kubelet(root: &SystemRoot, this_node: &ThisNode) -> Result<Result<String, String>, HostError> {
+    let authority = std::fs::read(root.path(paths::PKI).join("kubelet-serving-ca.crt"))?;
+    let address = SocketAddr::new(this_node.node.address, KUBELET_PORT);
+    let reported = ApiClient::for_kubelet(&root.path(KUBELET_PATH), address, &authority)?.get("/configz")?;
+    let wanted = drop_owned_fields("KubeletConfiguration", &this_node.settings.programs.kubelet);
+    let difference = find_ineffective_field("the kubelet's config", &wanted, &reported["kubeletconfig"]);
+    Ok(difference.map_or(Ok("the kubelet reports every field".to_owned()), Err))
+}
+
+/// The API server loads its certificate again by itself.
+fn check_api_certificate(root: &SystemRoot, this_node: &ThisNode) -> Result<Result<String, String>, HostError> {
+    let read =
+        |name: &str| CertificateDer::from_pem_file(root.path(paths::PKI).join(name)).map_err(HostError::unexpected);
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates([read("ca.crt")?]);
+    let client =
+        http::configure_client(http::configure_tls(roots).with_no_client_auth()).tls_info(true).timeout(TIMEOUT);
+    let url = format!("https://{}/livez", SocketAddr::new(this_node.node.address, API_PORT));
+    let response = client.build().and_then(|client| client.get(url).send()).map_err(http::extract_cause)?;
+    Ok(match response.extensions().get().and_then(TlsInfo::peer_certificate) == Some(&read("apiserver.crt")?) {
+        true => Ok("the API server has the certificate with these names".to_owned()),
+        false => Err("the API server still has its previous certificate".to_owned()),
+    })
+}
+
+/// Checks that a program has started since `before`, and that a static pod has the flags of its manifest.
+pub fn check_restart(root: &SystemRoot, program: &str, [before, now]: [&[ReleaseProcess]; 2]) -> HealthCheckResult {
+    let manifest = std::fs::read_to_string(root.path(paths::MANIFESTS).join(format!("{program}.yaml"))).ok();
+    let manifest = manifest.and_then(|text| serde_saphyr::from_str::<Value>(&text).ok()).unwrap_or_default();
+    let command = manifest["spec"]["containers"][0]["command"].as_array().into_iter().flatten();
+    let command: String = command.filter_map(Value::as_str).map(|word| word.replace("$$", "$") + "\0").collect();
+    let is_new = |process: &ReleaseProcess| {
+        let found = || std::fs::read_to_string(root.path(format!("/proc/{}/cmdline", process.pid))).unwrap_or_default();
+        !before.contains(process) && (command.is_empty() || found() == command)
+    };
+    let result = match now.iter().filter(|process| process.program == program).map(is_new).min() {
+        Some(true) => Ok("it has the new settings".to_owned()),
+        Some(false) => Err("it still runs with the previous settings".to_owned()),
+        None => Err("it does not run".to_owned()),
+    };
+    HealthCheckResult::new(format!("program/{program}"), result)
+}

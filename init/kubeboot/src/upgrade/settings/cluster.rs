@@ -1,0 +1,126 @@
+//! What control planes do for the cluster's settings: they adopt the text, let nodes read, and set labels and taints.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use model::cluster_upgrade::UpgradeState;
+use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::report::ClusterNode;
+use model::cluster_upgrade::settings::{self, access};
+use model::settings::SettingError;
+use model::settings::revision::{Overlay, Revision};
+use model::upgrade::UpgradeOptions;
+use serde_json::Value;
+
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
+use crate::api_client::{ApiClient, ApiError};
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::upgrade::cluster::store;
+
+const SECRETS_PATH: &str = "/api/v1/namespaces/kubeboot-system/secrets";
+const RBAC_PATH: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/kubeboot-system";
+
+/// Why a text is no revision.
+#[derive(Debug, thiserror::Error)]
+pub enum RevisionError {
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    Invalid(Vec<SettingError>),
+    #[error(
+        "registry.credentials-secret: found no Secret kubeboot-system/{0} with logins, expected one as from: kubectl \
+         create secret docker-registry"
+    )]
+    Secret(String),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+}
+
+/// Returns a Secret's version and its logins.
+pub fn read_logins(api: &ApiClient, name: &str) -> Result<(String, BTreeMap<String, String>), RevisionError> {
+    let secret = api.get_optional(&format!("{SECRETS_PATH}/{name}"))?.unwrap_or_default();
+    let logins = Overlay::parse_logins(&secret).ok_or_else(|| RevisionError::Secret(name.to_owned()))?;
+    Ok((secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(), logins))
+}
+
+/// A text that the cluster has adopted stays valid, whatever the validator of a later release thinks of it.
+pub fn build_revision(api: &ApiClient, state: &UpgradeState, text: &str) -> Result<Revision, RevisionError> {
+    let adopted = state.settings.iter().flat_map(|it| [&it.revision, &it.last_good]).find(|it| it.text == text);
+    let mut revision = adopted.cloned().map_or_else(|| Revision::parse(text), Ok).map_err(RevisionError::Invalid)?;
+    revision.set_secret_versions(|name| read_logins(api, name).map(|(version, _)| version))?;
+    Ok(revision)
+}
+
+/// Copies the ConfigMap's text into the state, or why it is invalid. A missing ConfigMap counts as an empty text, in a
+/// cluster that has had settings. A node may still have some after a restore: `has_overlay` says so for this one.
+pub fn adopt_text(api: &ApiClient, known: &UpgradeObject, has_overlay: bool) -> Result<(), HostError> {
+    let decide = |object: &UpgradeObject| -> Result<UpgradeState, HostError> {
+        let (config_map, mut state) = (api.get_optional(settings::PATH)?, object.state.clone());
+        if config_map.is_none() && state.settings.is_none() && !has_overlay {
+            state.settings_problem = None;
+            return Ok(state);
+        }
+        let config_map = config_map.unwrap_or_default();
+        let options = object.parse_config().map_or(UpgradeOptions::DEFAULT, |config| config.options);
+        match settings::read_text(&config_map).map(|text| build_revision(api, &state, text)) {
+            Ok(Ok(revision)) => state.adopt_revision(revision, None, options, clock::unix_seconds()),
+            Ok(Err(RevisionError::Api(error))) => return Err(error.into()),
+            Ok(Err(error)) => state.refuse_settings(&config_map["data"], &error.to_string()),
+            Err(reason) => state.refuse_settings(&config_map["data"], &reason),
+        }
+        Ok(state)
+    };
+    if decide(known)? == known.state {
+        return Ok(());
+    }
+    // The text is read after the state, or an old one could replace what an admin has just applied.
+    let decided = RefCell::default();
+    let read = |object: &UpgradeObject| decide(object).map(|state| decided.replace(state)).map(|_| Vec::new());
+    let Ok(()) = store::update_object_with(api, read, |object, _| {
+        object.state = decided.take();
+        Ok::<_, Infallible>(())
+    })?;
+    Ok(())
+}
+
+/// Replaces the data of the ConfigMap, and keeps what other tools have noted on it.
+pub fn write_text(api: &ApiClient, text: &str) -> Result<(), ApiError> {
+    let mut config_map = settings::build_config_map(text);
+    let Some(existing) = api.get_optional(settings::PATH)? else {
+        return api.post(CONFIG_MAPS_PATH, &config_map).map(drop);
+    };
+    config_map["metadata"] = existing["metadata"].clone();
+    api.put(settings::PATH, &config_map).map(drop)
+}
+
+/// Applies the objects of [`access::build_objects`], and deletes those of other Secrets.
+pub fn apply_access(api: &ApiClient, objects: &[Value]) -> Result<(), HostError> {
+    objects.iter().try_for_each(|object| api.apply(object).map(drop))?;
+    for resource in ["rolebindings", "roles"] {
+        let list = api.get(&format!("{RBAC_PATH}/{resource}?labelSelector={}", access::SECRET_LABEL))?;
+        let names = list["items"].as_array().into_iter().flatten().filter_map(|it| it["metadata"]["name"].as_str());
+        for name in names.filter(|name| !objects.iter().any(|object| object["metadata"]["name"] == *name)) {
+            api.delete(&format!("{RBAC_PATH}/{resource}/{name}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives the holders that have passed their trial the labels and taints of the revision.
+pub fn apply_marks(
+    api: &ApiClient,
+    state: &UpgradeState,
+    nodes: &BTreeMap<String, ClusterNode>,
+) -> Result<(), HostError> {
+    for (node, lease) in state.leases.iter().filter_map(|(name, lease)| Some((nodes.get(name)?, lease))) {
+        let marks = state.settings.as_ref().and_then(|rollout| rollout.find_missing_marks(lease, node));
+        let Some((marks, report)) = marks.zip(node.find_settings_report()) else { continue };
+        let path = format!("/api/v1/nodes/{}", node.name);
+        match api.merge_patch(&path, &marks.build_patch(&api.get(&path)?, &report.first_marks, node.is_control_plane)) {
+            // The next round tries again.
+            Err(error) if error.status() == Some(409) => {}
+            patched => patched.map(drop).context(format!("can't set the labels and taints of {}", node.name))?,
+        }
+    }
+    Ok(())
+}

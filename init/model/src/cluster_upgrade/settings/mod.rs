@@ -1,0 +1,182 @@
+//! The rollout of the cluster's settings (`docs/cluster-settings.md`): the leases, reports, windows and commands of a
+//! release, with one step, [`NodeStep::Configure`].
+//!
+//! Control planes copy each valid text of the ConfigMap into the state. A node is due while the digest that it reports
+//! is not that of its parts, which also covers nodes that were off, that have joined, or that have got another label.
+
+pub mod access;
+pub mod diff;
+pub mod marks;
+pub mod order;
+pub mod view;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_records::objects::NAMESPACE;
+use crate::cluster_upgrade::order::NodeStep;
+use crate::cluster_upgrade::settings::marks::NodeMarks;
+use crate::cluster_upgrade::{NodeFailure, UpgradeState, limit_text};
+use crate::release::manifest::Digest;
+use crate::settings::Settings;
+use crate::settings::revision::record::RevisionRecord;
+use crate::settings::revision::{self, Revision};
+use crate::slots::LaterFields;
+use crate::upgrade::UpgradeOptions;
+
+pub const PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/settings";
+pub const TEXT_KEY: &str = "settings.toml";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct SettingsRollout {
+    pub revision: Revision,
+    /// The last revision before it that was rolled out.
+    pub last_good: Revision,
+    /// The number of the event that started it.
+    pub number: u64,
+    pub options: UpgradeOptions,
+    /// Whether the maintenance windows apply, because no admin's command has just asked for it.
+    pub is_unattended: bool,
+    /// Whether every node has had it, or was passed over.
+    pub is_rolled_out: bool,
+    /// The latest overlays with which a worker has succeeded. Only those go to several workers at once.
+    pub proven: Vec<Option<Digest>>,
+    pub failure: Option<NodeFailure>,
+    pub overridden: BTreeMap<String, String>,
+    #[serde(flatten)]
+    later_fields: LaterFields,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsProblem {
+    /// Of the text. Control planes of different releases may word one problem differently, and must not take turns.
+    digest: Digest,
+    pub reason: String,
+}
+
+/// A node's report about its settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct SettingsReport {
+    /// The highest [`Revision::format`] that the node takes.
+    pub format: u32,
+    /// Of the overlay that is in effect.
+    pub digest: Option<Digest>,
+    /// The keys that wait for a reboot.
+    pub pending: Vec<String>,
+    /// The labels and taints of its first boot, to which removed ones return.
+    pub first_marks: NodeMarks,
+}
+
+impl SettingsReport {
+    pub fn new(digest: Option<Digest>, record: &RevisionRecord, pinned: &Settings) -> Self {
+        let pending = record.pending.iter().flat_map(|change| change.keys.clone()).collect();
+        SettingsReport { format: revision::FORMAT, digest, pending, first_marks: NodeMarks::from_settings(pinned) }
+    }
+}
+
+/// The admin who asks for a revision by a command, and the options of its trials.
+pub type Requester<'a> = (&'a str, UpgradeOptions);
+
+/// Reads the text of the ConfigMap. The error says what else the object has.
+pub fn read_text(config_map: &Value) -> Result<&str, String> {
+    let keys = ["data", "binaryData"].into_iter().filter_map(|field| config_map[field].as_object()).flatten();
+    match keys.filter(|(key, _)| *key != TEXT_KEY || config_map["data"].get(key).is_none()).map(|it| it.0).next() {
+        Some(other) => {
+            Err(format!("the ConfigMap has the key {other}, expected only {TEXT_KEY}, with a text in UTF-8"))
+        }
+        None => Ok(config_map["data"][TEXT_KEY].as_str().unwrap_or_default()),
+    }
+}
+
+pub fn build_config_map(text: &str) -> Value {
+    let metadata = json!({"name": "settings", "namespace": NAMESPACE});
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {TEXT_KEY: text}})
+}
+
+impl SettingsRollout {
+    /// Returns the revision that a new machine can boot with.
+    pub fn find_settled_revision(&self) -> &Revision {
+        if self.is_rolled_out && self.failure.is_none() { &self.revision } else { &self.last_good }
+    }
+}
+
+impl UpgradeState {
+    /// Makes a valid text the one to roll out. It replaces a failed one. An admin who asks for the present revision
+    /// again also ends its failure and its overrides. `options` are for a text that no command has brought.
+    pub fn adopt_revision(
+        &mut self,
+        revision: Revision,
+        requester: Option<Requester<'_>>,
+        options: UpgradeOptions,
+        now: UnixSeconds,
+    ) {
+        self.settings_problem = None;
+        let is_same = self.settings.as_ref().is_some_and(|rollout| rollout.revision == revision);
+        if is_same && requester.is_none() {
+            return;
+        }
+        let (by, options) = requester.unwrap_or(("a change of the ConfigMap", options));
+        let number =
+            self.record_event(now, &format!("revision {} of the settings is requested by {by}", revision.abbreviate()));
+        let (number, is_rolled_out, last_good, proven) = match self.settings.take() {
+            Some(same) if is_same => (same.number, same.is_rolled_out, same.last_good, same.proven),
+            Some(earlier) => (number, false, earlier.find_settled_revision().clone(), Vec::new()),
+            None => (number, false, Revision::empty(), Vec::new()),
+        };
+        self.settings = Some(SettingsRollout {
+            revision,
+            last_good,
+            number,
+            options,
+            is_unattended: requester.is_none(),
+            is_rolled_out,
+            proven,
+            failure: None,
+            overridden: BTreeMap::new(),
+            later_fields: LaterFields::new(),
+        });
+    }
+
+    /// Notes why the ConfigMap's `data` can't be rolled out.
+    pub fn refuse_settings(&mut self, data: &Value, reason: &str) {
+        let digest = Digest(Sha256::digest(data.to_string()).into());
+        if self.settings_problem.as_ref().is_none_or(|problem| problem.digest != digest) {
+            self.settings_problem = Some(SettingsProblem { digest, reason: limit_text(reason) });
+        }
+    }
+
+    /// Returns the last good text before the ConfigMap's present one.
+    pub fn find_rollback_text(&self) -> Option<&str> {
+        match (&self.settings, &self.settings_problem) {
+            (None, problem) => problem.as_ref().map(|_| ""),
+            (Some(rollout), Some(_)) => Some(&rollout.find_settled_revision().text),
+            (Some(it), None) => (it.last_good.text != it.revision.text).then_some(&it.last_good.text),
+        }
+    }
+
+    /// Whether nodes take a revision, or will do so by themselves.
+    pub fn is_settings_rollout_running(&self) -> bool {
+        let goes_on =
+            |it: &SettingsRollout| !it.is_rolled_out && it.failure.is_none() && self.settings_problem.is_none();
+        self.has_settings_lease() || self.settings.as_ref().is_some_and(goes_on)
+    }
+
+    /// Whether an override of this node is meant for the settings, and not for a release.
+    pub(super) fn is_held_up_by_settings(&self, node: &str) -> bool {
+        let is_at_fault = |failure: &Option<NodeFailure>| failure.as_ref().is_some_and(|it| it.node == node);
+        match (self.leases.get(node), &self.rollout, &self.settings) {
+            (Some(lease), ..) => lease.step == NodeStep::Configure,
+            (_, Some(release), _) if is_at_fault(&release.failure) => false,
+            (_, Some(_), Some(settings)) => {
+                is_at_fault(&settings.failure) || (self.find_running_rollout().is_none() && !settings.is_rolled_out)
+            }
+            (_, release, _) => release.is_none(),
+        }
+    }
+}

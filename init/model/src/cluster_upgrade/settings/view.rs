@@ -1,0 +1,72 @@
+//! What admins are told about the rollout of the settings.
+
+use std::collections::BTreeMap;
+
+use crate::certificates::UnixSeconds;
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::order::{NodeStanding, WaitReason};
+use crate::cluster_upgrade::report::ClusterNode;
+use crate::cluster_upgrade::settings::order::choose_next_nodes;
+use crate::cluster_upgrade::view::{ClusterUpgradeView, NodeView, describe_node};
+use crate::cluster_upgrade::{NodeFailure, UpgradeState, limit_text};
+
+impl ClusterUpgradeView {
+    /// The answer to `kubeboot settings status`.
+    pub fn of_settings(object: &UpgradeObject, nodes: &[ClusterNode], own_name: &str, now: UnixSeconds) -> Self {
+        let state = &object.state;
+        let config = object.parse_config().map_err(WaitReason::from);
+        let next = config.and_then(|config| choose_next_nodes(state, &config, nodes, now));
+        let mut summary = describe_trouble(state);
+        match &state.settings {
+            None if summary.is_empty() => summary.push("The cluster has no settings of its own.".to_owned()),
+            Some(rollout) if rollout.is_rolled_out && rollout.failure.is_none() && !state.has_settings_lease() => {
+                summary.insert(0, format!("Revision {} of the settings is rolled out.", rollout.revision.abbreviate()));
+            }
+            _ => {}
+        }
+        ClusterUpgradeView {
+            is_from_control_plane: nodes.iter().any(|node| node.name == own_name && node.is_control_plane),
+            is_running: state.is_settings_rollout_running() || next.as_ref().is_ok_and(|next| !next.is_empty()),
+            summary,
+            waits_for: next.err().map(|reason| reason.to_string()),
+            failure: state.settings.as_ref().and_then(|rollout| rollout.failure.clone()),
+            nodes: nodes.iter().map(|node| describe_settings_of_node(state, node)).collect(),
+            config: BTreeMap::new(),
+            history: state.history.clone(),
+            overrides: state.overrides.clone(),
+        }
+    }
+}
+
+fn describe_settings_of_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
+    let view = describe_node(state, node);
+    let pending = node.find_settings_report().map(|report| report.pending.join(", ")).unwrap_or_default();
+    let progress = match &state.settings {
+        _ if view.holds_lease => return view,
+        None => "-".to_owned(),
+        Some(rollout) if rollout.failure.as_ref().is_some_and(|it| it.node == node.name) => "failed".to_owned(),
+        Some(rollout) => match rollout.find_standing(node) {
+            NodeStanding::Due(step) => format!("{step} is due"),
+            NodeStanding::PassedOver(reason) => format!("passed over: {reason}"),
+            _ if pending.is_empty() => "done".to_owned(),
+            _ => format!("waits for a reboot: {pending}"),
+        },
+    };
+    NodeView { progress: limit_text(&progress), ..view }
+}
+
+/// Returns the sentences for `kubeboot status`: none while the settings are as they should be.
+pub fn describe_trouble(state: &UpgradeState) -> Vec<String> {
+    let rollout = state.settings.as_ref().and_then(|rollout| {
+        let progress = match &rollout.failure {
+            Some(NodeFailure { node, reason }) => format!("has stopped at {node}: {reason}"),
+            None if state.is_settings_rollout_running() => "is under way. See: kubeboot settings status".to_owned(),
+            None => return None,
+        };
+        Some(format!("Revision {} of the settings {progress}", rollout.revision.abbreviate()))
+    });
+    let problem = state.settings_problem.as_ref().map(|problem| {
+        format!("The text of the cluster's settings is invalid: {}. Fix: kubeboot settings apply FILE", problem.reason)
+    });
+    rollout.into_iter().chain(problem).collect()
+}

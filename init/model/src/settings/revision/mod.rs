@@ -1,0 +1,142 @@
+//! The cluster's settings (`docs/cluster-settings.md`). Each text that the cluster has had is a *revision*.
+//!
+//! 1. [`Revision::parse`] validates the text, and splits it into parts for all nodes or for some.
+//! 2. The parts that select a node make its [`Overlay`], which is laid over the settings of its first boot.
+//! 3. [`effects`] says what a running node has to do for other settings, and [`record`] what it stores.
+//!
+//! [`crate::cluster_upgrade::settings`] orders the nodes.
+
+pub mod effects;
+mod overlay;
+mod parser;
+pub mod record;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use overlay::Overlay;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
+
+use crate::kubernetes::addons::build_control_plane_labels;
+use crate::release::manifest::Digest;
+use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Scope};
+use crate::settings::{Role, Settings};
+
+/// What a node must support to take a revision of this release. A release that adds a key raises it.
+pub const FORMAT: u32 = 1;
+/// The longest text, in bytes. The cluster's upgrade object holds two revisions.
+pub const MAX_TEXT_LENGTH: usize = 64 << 10;
+
+/// Valid values by dotted key, as [`crate::settings::Settings`] stores them.
+pub type Values = Map<String, Value>;
+
+/// A valid text. Nodes read only its parts, so they agree even if the validators of their releases differ.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    pub format: u32,
+    pub text: String,
+    pub parts: Vec<Part>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct Part {
+    /// The part selects the nodes that have one of these names and all of these labels. Empty means any.
+    pub names: BTreeSet<String>,
+    pub labels: BTreeMap<String, String>,
+    pub values: Values,
+    /// The digests of what a worker and a control plane take from the values. None if that is nothing.
+    digests: [Option<Digest>; 2],
+}
+
+fn hash_json(value: &Value) -> Digest {
+    Digest(Sha256::digest(value.to_string()).into())
+}
+
+impl Part {
+    fn select_values(&self, is_control_plane: bool) -> Values {
+        let applies =
+            |key: &str| is_control_plane || keys::find_key(key).is_none_or(|it| it.scope != Scope::ControlPlane);
+        self.values.iter().filter(|(key, _)| applies(key)).map(|(key, value)| (key.clone(), value.clone())).collect()
+    }
+
+    fn update_digests(&mut self) {
+        let values = [false, true].map(|is_control_plane| self.select_values(is_control_plane));
+        self.digests = values.map(|values| (!values.is_empty()).then(|| hash_json(&values.into())));
+    }
+
+    /// Returns the name of the Secret with this part's logins for registries.
+    pub fn find_secret(&self) -> Option<&str> {
+        self.values.get(CREDENTIALS_SECRET_KEY)?["name"].as_str()
+    }
+}
+
+impl Revision {
+    /// The revision that leaves every node with the settings of its first boot.
+    pub fn empty() -> Self {
+        Revision { format: FORMAT, text: String::new(), parts: Vec::new() }
+    }
+
+    /// Returns the name by which people tell revisions apart.
+    pub fn abbreviate(&self) -> String {
+        hash_json(&json!(self)).abbreviate()
+    }
+
+    /// Notes the version of each Secret, so that another password makes another revision.
+    pub fn set_secret_versions<E>(&mut self, read_version: impl Fn(&str) -> Result<String, E>) -> Result<(), E> {
+        for part in &mut self.parts {
+            let Some(name) = part.find_secret() else { continue };
+            let reference = json!({"name": name, "version": read_version(name)?});
+            part.values.insert(CREDENTIALS_SECRET_KEY.to_owned(), reference);
+            part.update_digests();
+        }
+        Ok(())
+    }
+
+    /// Returns the indices of the parts that select a node. The labels that the revision gives it count too.
+    pub fn select_parts(&self, name: &str, labels: &BTreeMap<String, String>) -> Vec<usize> {
+        let is_named = |part: &Part| part.names.is_empty() || part.names.contains(name);
+        let has_label = |(key, value): (&String, &String)| {
+            let setters = self.parts.iter().rev().filter(|part| is_named(part) && part.labels.is_empty());
+            let given = setters.filter_map(|part| part.values.get("node.labels")?[key].as_str()).next();
+            given.or(labels.get(key).map(String::as_str)) == Some(value)
+        };
+        let selects = |part: &Part| is_named(part) && part.labels.iter().all(has_label);
+        self.parts.iter().enumerate().filter(|(_, part)| selects(part)).map(|(index, _)| index).collect()
+    }
+
+    /// Returns the overlay of a machine that may have no Node yet.
+    pub fn build_first_overlay(&self, name: &str, own: &Settings) -> Overlay {
+        let is_control_plane = own.role != Some(Role::Worker);
+        let mut labels = if is_control_plane { build_control_plane_labels(own) } else { own.node.labels.clone() };
+        labels.extend(
+            [("kubernetes.io/hostname", name), ("kubernetes.io/os", "linux")].map(|(key, it)| (key.into(), it.into())),
+        );
+        self.build_overlay(&self.select_parts(name, &labels), is_control_plane)
+    }
+
+    fn list_parts<'a>(&'a self, indices: &'a [usize]) -> impl Iterator<Item = &'a Part> {
+        indices.iter().filter_map(|index| self.parts.get(*index))
+    }
+
+    /// Returns the digest of the overlay that these parts make. None if they leave the node as it is.
+    pub fn digest_parts(&self, indices: &[usize], is_control_plane: bool) -> Option<Digest> {
+        let digests: Vec<_> =
+            self.list_parts(indices).filter_map(|it| it.digests[usize::from(is_control_plane)]).collect();
+        (!digests.is_empty()).then(|| hash_json(&json!(digests)))
+    }
+
+    pub fn build_overlay(&self, indices: &[usize], is_control_plane: bool) -> Overlay {
+        let layers = self.list_parts(indices).map(|part| part.select_values(is_control_plane));
+        let layers = layers.filter(|values| !values.is_empty()).collect();
+        Overlay { digest: self.digest_parts(indices, is_control_plane), layers }
+    }
+
+    /// Returns the values that these parts give to one key, in order.
+    pub fn list_values<'a>(&'a self, indices: &'a [usize], key: &'a str) -> impl Iterator<Item = &'a Value> {
+        self.list_parts(indices).filter_map(move |part| part.values.get(key))
+    }
+}

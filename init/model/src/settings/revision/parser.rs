@@ -1,0 +1,139 @@
+//! Validates the text of the cluster's settings, part by part, with the validator of a first boot.
+
+use serde_json::{Value, json};
+
+use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Effect, URL_KEYS};
+use crate::settings::pinned::flatten_settings;
+use crate::settings::revision::{FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
+use crate::settings::validate::limit_errors;
+use crate::settings::{
+    Fragment, InputValue, Inputs, Origin, SettingError, Source, quote_input, syntax, validate_inputs,
+};
+use crate::sources::schema::read_settings;
+use crate::sources::tree::{DocumentNode, DocumentValue, parse_toml};
+
+const MAX_PARTS: usize = 256;
+const EXPECTED_MATCH: &str = "match.names = [\"NODE\", …] or match.labels = {NAME = \"VALUE\", …}";
+
+fn build_error(key: &str, line: Option<u32>, actual: impl Into<String>, expected: impl Into<String>) -> SettingError {
+    let error = SettingError::unexpected(Origin::at_line(&Source::Revision, line), actual, expected);
+    if key.is_empty() { error } else { error.with_key(key) }
+}
+
+impl Revision {
+    /// Returns every error at once.
+    pub fn parse(text: &str) -> Result<Self, Vec<SettingError>> {
+        if text.len() > MAX_TEXT_LENGTH {
+            return Err(vec![build_error("", None, "a longer text", format!("at most {MAX_TEXT_LENGTH} bytes"))]);
+        }
+        let mut top = parse_toml(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| vec![build_error("", error.line, error.message, "TOML")])?;
+        let mut errors = Vec::new();
+        let groups = match take_entry(&mut top, "nodes") {
+            None => Vec::new(),
+            Some(DocumentNode { value: DocumentValue::List(groups), .. }) if groups.len() <= MAX_PARTS => groups,
+            Some(other) => {
+                let expected = format!("up to {MAX_PARTS} parts that each begin with [[nodes]]");
+                return Err(vec![build_error("nodes", other.line, other.kind(), expected)]);
+            }
+        };
+        let mut parts = vec![Part { values: parse_values(&top, &mut errors), ..Part::default() }];
+        for mut group in groups {
+            let selector = parse_selector(&take_entry(&mut group, "match").unwrap_or_default());
+            let values = parse_values(&group, &mut errors);
+            match selector {
+                Ok(part) => parts.push(Part { values, ..part }),
+                Err(actual) => errors.push(build_error("nodes", group.line, actual, EXPECTED_MATCH)),
+            }
+        }
+        errors.extend(find_circular_label(&parts));
+        parts.iter_mut().for_each(Part::update_digests);
+        match errors.is_empty() {
+            true => Ok(Revision { format: FORMAT, text: text.to_owned(), parts }),
+            false => Err(limit_errors(errors)),
+        }
+    }
+}
+
+fn take_entry(map: &mut DocumentNode, name: &str) -> Option<DocumentNode> {
+    let DocumentValue::Map(entries) = &mut map.value else { return None };
+    entries.extract_if(.., |(found, _)| found == name).next().map(|(_, node)| node)
+}
+
+/// The error completes "found …".
+fn parse_selector(selector: &DocumentNode) -> Result<Part, String> {
+    let DocumentValue::Map(entries) = &selector.value else { return Err("a part without match".to_owned()) };
+    let read = |node: &DocumentNode, is_valid: fn(&str) -> bool| match node.as_text() {
+        Some(text) if is_valid(text) => Ok(text.to_owned()),
+        text => Err(text.map_or_else(|| node.kind().to_owned(), quote_input)),
+    };
+    let mut part = Part::default();
+    for (key, node) in entries {
+        match (key.as_str(), &node.value) {
+            ("names" | "labels", _) if node.is_empty() => return Err(format!("an empty match.{key}")),
+            ("names", DocumentValue::List(names)) => {
+                part.names = names.iter().map(|name| read(name, syntax::is_node_name)).collect::<Result<_, _>>()?;
+            }
+            ("names", _) => part.names = [read(node, syntax::is_node_name)?].into(),
+            ("labels", DocumentValue::Map(labels)) => {
+                for (name, value) in labels {
+                    let name = read(&DocumentNode::from_text(name), syntax::is_label_key)?;
+                    part.labels.insert(name, read(value, syntax::is_label_value)?);
+                }
+            }
+            _ => return Err(format!("{} with {}", quote_input(&format!("match.{key}")), node.kind())),
+        }
+    }
+    if entries.is_empty() { Err("an empty match".to_owned()) } else { Ok(part) }
+}
+
+fn parse_values(group: &DocumentNode, errors: &mut Vec<SettingError>) -> Values {
+    let (mut fragment, mut values) = (Fragment::empty(Source::Revision), Values::new());
+    read_settings(&mut fragment, group);
+    fragment.values.retain(|key, given| {
+        let (line, texts) = (given.origin.line, given.value.texts());
+        let error = match keys::find_key(key).map(|key| key.effect) {
+            Some(Effect::Never(reason)) => {
+                Some(build_error(key, line, "a setting that can't change here", format!("none, because {reason}")))
+            }
+            _ if URL_KEYS.contains(key) && texts.iter().any(|url| syntax::url_has_credentials(url)) => {
+                let expected = "none, because every node can read this text. For a mirror: registry.credentials-secret";
+                Some(build_error(key, line, "a password", expected))
+            }
+            _ => None,
+        };
+        error.map(|error| errors.push(error)).is_none()
+    });
+    if let Some(given) = fragment.values.remove(CREDENTIALS_SECRET_KEY)
+        && let InputValue::Text(name) = &given.value
+    {
+        match syntax::is_dns_name(name) {
+            true => _ = values.insert(CREDENTIALS_SECRET_KEY.to_owned(), json!({"name": name.as_str()})),
+            // It may be a password.
+            false => {
+                errors.push(build_error(CREDENTIALS_SECRET_KEY, given.origin.line, "another text", "a Secret's name"))
+            }
+        }
+    }
+    // The reader takes an empty text for no value. Here it removes the proxy of a first boot.
+    let cleared =
+        ["http-proxy", "https-proxy"].into_iter().filter(|key| group.get(key).is_some_and(DocumentNode::is_empty));
+    let given: Vec<&str> = fragment.values.keys().copied().chain(cleared).collect();
+    match validate_inputs(Inputs::merge(vec![fragment])) {
+        Ok(validated) => {
+            let mut all = flatten_settings(&validated.settings);
+            values.extend(given.into_iter().map(|key| (key.to_owned(), all.remove(key).unwrap_or_default())));
+        }
+        Err(found) => errors.extend(found),
+    }
+    values
+}
+
+/// A node would take such a part and leave it in turn.
+fn find_circular_label(parts: &[Part]) -> Option<SettingError> {
+    let selected = parts.iter().filter(|part| !part.labels.is_empty());
+    let mut given = selected.filter_map(|part| part.values.get("node.labels").and_then(Value::as_object)).flatten();
+    let (label, _) = given.find(|(label, _)| parts.iter().any(|part| part.labels.contains_key(*label)))?;
+    let actual = format!("{} in a part with match.labels", quote_input(label));
+    Some(build_error("node.labels", None, actual, "a label that selects nodes only at the top, or beside match.names"))
+}

@@ -1,0 +1,118 @@
+//! What a node stores about the cluster's settings.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_upgrade::report::StepProgress;
+use crate::newer_data::{ReadError, parse_json};
+use crate::paths;
+use crate::release::manifest::Digest;
+use crate::settings::revision::Overlay;
+use crate::upgrade::UpgradeOptions;
+
+const FORMAT: u32 = 1;
+
+/// The contents of [`paths::REVISION`]. Only a trial that has passed changes `overlay`, so a power cut is a rollback.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct RevisionRecord {
+    pub format: u32,
+    /// The last good overlay, with which the machine boots.
+    pub overlay: Overlay,
+    /// The one before it.
+    pub previous: Overlay,
+    pub pending: Option<PendingChange>,
+    pub attempt: Option<Attempt>,
+}
+
+/// The part of an overlay that only a boot puts into effect. That boot is its trial.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingChange {
+    pub keys: Vec<String>,
+    /// The last overlay that was wholly in effect.
+    pub fallback: Overlay,
+}
+
+/// The latest change. It is on record before it begins.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// None if the machine has acted on its own.
+    pub lease: Option<u64>,
+    pub digest: Option<Digest>,
+    /// None until it has ended.
+    pub outcome: Option<StepProgress>,
+}
+
+/// The contents of [`paths::REVISION_REQUEST`], the order for `kubeboot reconfigure`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ChangeRequest {
+    pub kind: ChangeKind,
+    pub overlay: Overlay,
+    pub options: UpgradeOptions,
+    /// What the program is doing. None until it runs.
+    pub activity: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeKind {
+    /// The running node tries the overlay.
+    Live,
+    /// The machine has booted with the overlay, which has had no trial here.
+    Boot,
+    /// An admin wants the overlay back, without a trial.
+    Return,
+}
+
+impl Default for RevisionRecord {
+    fn default() -> Self {
+        let (overlay, previous) = Default::default();
+        RevisionRecord { format: FORMAT, overlay, previous, pending: None, attempt: None }
+    }
+}
+
+impl RevisionRecord {
+    pub fn parse(bytes: &[u8]) -> Result<Self, ReadError> {
+        parse_json(paths::REVISION, bytes, FORMAT)
+    }
+
+    /// `pending` are the keys of the overlay that wait for a boot.
+    pub fn commit(&mut self, overlay: Overlay, pending: Vec<String>) {
+        let before = std::mem::replace(&mut self.overlay, overlay);
+        let fallback = self.pending.take().map_or_else(|| before.clone(), |earlier| earlier.fallback);
+        self.pending = (!pending.is_empty()).then_some(PendingChange { keys: pending, fallback });
+        if before != self.overlay {
+            self.previous = before;
+        }
+    }
+
+    /// Notes how the latest change has ended.
+    pub fn conclude(&mut self, outcome: StepProgress) {
+        self.attempt.iter_mut().for_each(|attempt| attempt.outcome = Some(outcome.clone()));
+    }
+
+    /// Returns how the step of a lease has ended, while no change runs. None if the node has yet to begin it.
+    pub fn judge_step(&self, lease: u64) -> Option<StepProgress> {
+        let attempt = self.attempt.as_ref().filter(|attempt| attempt.lease == Some(lease))?;
+        let reason = "the trial was interrupted by a power cut, a restart or a full disk";
+        Some(attempt.outcome.clone().unwrap_or_else(|| StepProgress::Failed(reason.to_owned())))
+    }
+
+    /// Returns the sentences for `kubeboot status`. They need no API server.
+    pub fn describe_state(&self, request: Option<ChangeRequest>) -> Vec<String> {
+        let activity = request.and_then(|it| it.activity).map(|it| format!("This node's settings change: {it}"));
+        let rejection = self.find_rejection().map(|(_, reason)| format!("This node has left its settings: {reason}"));
+        let pending = self.pending.as_ref().map(|it| format!("This node waits for a reboot: {}", it.keys.join(", ")));
+        [activity, rejection, pending].into_iter().flatten().collect()
+    }
+
+    /// Returns the overlay that the machine has left on its own, and why. The cluster does not know of that yet.
+    pub fn find_rejection(&self) -> Option<(Option<Digest>, &str)> {
+        match &self.attempt {
+            Some(Attempt { lease: None, digest, outcome: Some(StepProgress::Failed(reason)) }) => {
+                Some((*digest, reason))
+            }
+            _ => None,
+        }
+    }
+}
