@@ -11,7 +11,7 @@ use image_builder::command::{capture_output, run_command};
 use image_builder::components::vet_go_code;
 use image_builder::{find_repository_root, host};
 
-use super::{CheckOptions, ONE_PASSED, cargo_command};
+use super::{CheckOptions, ONE_PASSED, cargo_command, upstream_schema};
 use crate::git;
 use crate::released::RELEASED_COMMIT;
 use crate::summary::TestCounts;
@@ -83,7 +83,8 @@ pub(super) fn run_go_vet(options: CheckOptions) -> Result<TestCounts> {
     });
     let is_changed = |folder: &str| changed.iter().any(|path| path.starts_with(folder) && path.ends_with(".go"));
     let passed = vet_go_code(|folder| options.is_long || is_changed(folder))?;
-    Ok(TestCounts { passed, failed: 0 })
+    upstream_schema::vet_generator()?;
+    Ok(TestCounts { passed: passed + 1, failed: 0 })
 }
 
 pub(super) fn run_shellcheck(_: CheckOptions) -> Result<TestCounts> {

@@ -23,6 +23,7 @@ mod linters;
 mod registries;
 mod tutorial;
 mod unit_files;
+mod upstream_schema;
 
 /// What the options of a run mean for its checks.
 #[derive(Debug, Clone, Copy)]
@@ -94,6 +95,11 @@ pub const CHECKS: &[Check] = &[
     }),
     new_unit_test_check("The Go code's own tests pass", |_| run_go_unit_tests()),
     new_check("go vet reports nothing", linters::run_go_vet),
+    Check {
+        name: "Settings know the fields, flags and feature gates of the release's Kubernetes and etcd",
+        needs_release_programs: true,
+        ..new_check("", |_| upstream_schema::check_upstream_schema())
+    },
     Check {
         name: "Keys of OpenSSH and PuTTYgen administer a cluster and open its backups",
         needs_release_programs: true,

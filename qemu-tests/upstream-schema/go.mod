@@ -1,0 +1,3 @@
+module kubeboot/upstream-schema
+
+go 1.26.0
