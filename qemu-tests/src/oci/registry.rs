@@ -7,10 +7,11 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
 use image_builder::command::run_command;
 use serde_json::Value;
 
@@ -22,6 +23,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Registry {
     listener: TcpListener,
     requested_paths: Arc<Mutex<Vec<String>>>,
+    images: Arc<ServedImages>,
 }
 
 impl Registry {
@@ -43,15 +45,22 @@ impl Registry {
         let images = Arc::new(ServedImages::read_layout(layout)?);
         let requested_paths = Arc::new(Mutex::new(Vec::new()));
         let (server, paths) = (listener.try_clone().context("can't share a socket")?, Arc::clone(&requested_paths));
+        let served = Arc::clone(&images);
         let serve = move || {
             while let Ok((connection, _)) = server.accept() {
-                let (images, paths) = (Arc::clone(&images), Arc::clone(&paths));
+                let (images, paths) = (Arc::clone(&served), Arc::clone(&paths));
                 // Errors are ignored: a machine whose pull was interrupted tries again, or fails with its own message.
                 std::thread::spawn(move || answer_request(&connection, &images, &paths));
             }
         };
         std::thread::Builder::new().name("registry".into()).spawn(serve).context("can't start a thread")?;
-        Ok(Self { listener, requested_paths })
+        Ok(Self { listener, requested_paths, images })
+    }
+
+    /// Makes the registry refuse requests without this `user:password` (RFC 7617). Only the first call counts.
+    pub fn require_credentials(&self, credentials: &str) {
+        let encoded = base64::engine::general_purpose::STANDARD.encode(credentials);
+        self.images.authorization.get_or_init(|| format!("Basic {encoded}"));
     }
 
     /// Returns the paths that clients requested.
@@ -75,6 +84,8 @@ struct ServedImages {
     blob_folder: PathBuf,
     /// Digests of the manifests by name and tag, such as `e2e-test-images/busybox:1.37`.
     manifest_digests: BTreeMap<String, String>,
+    /// The value of the header `Authorization` that a request needs, if any.
+    authorization: OnceLock<String>,
 }
 
 impl ServedImages {
@@ -89,7 +100,7 @@ impl ServedImages {
             manifest_digests.insert(name.to_owned(), digest.to_owned());
         }
         ensure!(!manifest_digests.is_empty(), "{} contains no images", layout.display());
-        Ok(Self { blob_folder: layout.join("blobs/sha256"), manifest_digests })
+        Ok(Self { blob_folder: layout.join("blobs/sha256"), manifest_digests, authorization: OnceLock::new() })
     }
 
     /// Returns the digest that a path refers to, and the blob's file. Paths have the form
@@ -110,9 +121,14 @@ fn answer_request(connection: &TcpStream, images: &ServedImages, requested_paths
     connection.set_write_timeout(Some(TRANSFER_TIMEOUT))?;
     let mut lines = BufReader::new(connection).lines();
     let request_line = lines.next().context("the connection has no request")??;
+    let mut authorization = None;
     for line in lines {
-        if line?.is_empty() {
-            break;
+        match line?.split_once(':') {
+            Some((name, value)) if name.eq_ignore_ascii_case("authorization") => {
+                authorization = Some(value.trim().to_owned());
+            }
+            Some(_) => {}
+            None => break,
         }
     }
     let mut parts = request_line.split(' ');
@@ -120,7 +136,10 @@ fn answer_request(connection: &TcpStream, images: &ServedImages, requested_paths
     let path = target.split('?').next().unwrap_or_default();
     requested_paths.lock().unwrap_or_else(PoisonError::into_inner).push(path.to_owned());
     let blob = images.find_blob(path).and_then(|(digest, file)| Some((digest, fs::read(file).ok()?)));
+    let is_refused = images.authorization.get().is_some_and(|needed| authorization.as_ref() != Some(needed));
+    let challenge = if is_refused { "WWW-Authenticate: Basic realm=\"tests\"\r\n" } else { "" };
     let (status, digest, body) = match blob {
+        _ if is_refused => ("401 Unauthorized", String::new(), b"{}".to_vec()),
         Some((digest, body)) => ("200 OK", digest, body),
         None if path == "/v2/" => ("200 OK", String::new(), b"{}".to_vec()),
         None => ("404 Not Found", String::new(), b"{}".to_vec()),
@@ -128,7 +147,7 @@ fn answer_request(connection: &TcpStream, images: &ServedImages, requested_paths
     let media_type = if path.contains("/manifests/") { "vnd.oci.image.manifest.v1+json" } else { "octet-stream" };
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: application/{media_type}\r\nContent-Length: {}\r\nDocker-Content-Digest: {digest}\r\n\
-         Connection: close\r\n\r\n",
+         {challenge}Connection: close\r\n\r\n",
         body.len()
     );
     let mut connection = connection;
@@ -175,6 +194,8 @@ mod tests {
             assert!(fetch_path(port, missing).starts_with("HTTP/1.1 404"), "{missing}");
         }
         assert_eq!(registry.requested_paths()[0], "/v2/b/manifests/1");
+        registry.require_credentials("ann:word");
+        assert!(fetch_path(port, "/v2/b/manifests/1").starts_with("HTTP/1.1 401"));
         drop(registry);
         assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "it still listens");
     }
