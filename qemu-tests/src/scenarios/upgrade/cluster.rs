@@ -119,8 +119,8 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
         let file = File::create(&log)?;
         let mut command = self.client.build_command(index, &self.key, arguments);
         // These commands wait for one machine after another.
-        let is_rollout =
-            arguments.contains(&"--cluster") || matches!(arguments, ["upgrade", "status" | "finish" | "resume", ..]);
+        let is_rollout = arguments.contains(&"--cluster")
+            || matches!(arguments, ["upgrade", "status" | "finish" | "resume", ..] | ["settings", ..]);
         let timeout = READY_TIMEOUT * if is_rollout { 3 } else { 1 };
         Ok(RunningCommand { child: command.stdout(file.try_clone()?).stderr(file).spawn()?, log, timeout })
     }

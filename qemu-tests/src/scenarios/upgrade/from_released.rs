@@ -17,6 +17,7 @@ use crate::scenarios::join::{FOUNDER, build_joining_spec};
 use crate::scenarios::upgrade::backup::{attach_backup, create_backup, create_secret};
 use crate::scenarios::upgrade::cluster::{UpgradeCluster, await_healthy, check_order};
 use crate::scenarios::upgrade::good_releases::check_requests;
+use crate::scenarios::upgrade::settings::{self, CRASHING_KUBELET, Mirror};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 use crate::scenarios::workload::run_on_node;
 use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
@@ -47,6 +48,11 @@ pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment) -> Result<()
     let release = build_release(env, &describe_build(2), None)?;
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
     check_running_kubeboot(cluster, &old)?;
+    if has_released_commit() {
+        cluster.client.program.clone_from(&new);
+        settings::apply(cluster, "kubelet.config.maxPods = 200\n", &[], 2, &["kubeboot upgrade"])?;
+        cluster.client.program.clone_from(&old);
+    }
     let data = create_old_data(cluster)?;
     cluster.start_workload()?;
     let (pods, start) = (cluster.describe_pods(true)?, std::time::Instant::now());
@@ -64,6 +70,8 @@ pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment) -> Result<()
 
     cluster.client.program.clone_from(&new);
     (0..2).try_for_each(|index| check_inspections(&cluster.client, index, &cluster.key))?;
+    let mirror = Mirror::start(cluster.env)?;
+    check_settings(cluster, &mirror).context("settings after the upgrade")?;
     let output = cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["is rolled back"])?;
     check_order(&output, &[(&[WORKER, FOUNDER], "roll-back")])?;
     if has_released_commit() {
@@ -72,6 +80,25 @@ pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment) -> Result<()
     cluster.client.program.clone_from(&old);
     check_running_kubeboot(cluster, &old)?;
     check_old_data(cluster, &data, Version::Old).context("after the rollback")
+}
+
+/// The cluster takes a good revision of its settings, and the worker undoes a bad one.
+fn check_settings(cluster: &mut UpgradeCluster, mirror: &Mirror) -> Result<()> {
+    let (pods, start) = (cluster.describe_pods(false)?, std::time::Instant::now());
+    let good = format!("kubelet.config.maxPods = 200\n{}", mirror.render_setting());
+    check_order(&settings::roll_out(cluster, &good)?, &[(&[FOUNDER, WORKER], "configure")])?;
+    [FOUNDER, WORKER].iter().try_for_each(|node| settings::await_max_pods(cluster, node, 200))?;
+
+    let bad = good + &settings::render_part(&[WORKER], CRASHING_KUBELET);
+    let failure = format!("{WORKER}: configure failed");
+    settings::apply(cluster, &bad, &settings::WAIT, 1, &["has stopped", &failure, "kubelet"])?;
+    settings::await_step(&*cluster.machine, settings::ROLLED_BACK, 1)?;
+    settings::configure_quick_trials(cluster)?;
+    cluster.run_on_founder(&["settings", "rollback", "--wait"], 0, &["is rolled out"])?;
+    ensure!(cluster.describe_pods(false)? == pods, "a container restarted");
+    mirror.check_pull(cluster, WORKER)?;
+    println!("       a good and a bad revision of the settings took {:.0} s", start.elapsed().as_secs_f64());
+    Ok(())
 }
 
 /// Checks that the agents of both machines are this very program.

@@ -15,6 +15,7 @@ mod order;
 mod os_image;
 mod outside_programs;
 mod power_cuts;
+mod settings;
 mod surroundings;
 mod test_releases;
 mod unattended;
@@ -185,6 +186,28 @@ pub const SCENARIOS: &[Scenario] = &[
         "OS image: a worker takes one and rolls back; a torn kernel, a panic, a hang or no vxlan do no harm",
         2,
         os_image::check_images,
+    ),
+    {
+        let name = "Settings: a cluster from the released commit takes maxPods, a mirror and OIDC by one command";
+        let mut scenario = define_rollouts(name, 2, settings::keys::check_keys);
+        scenario.requirements.release = TestRelease::Released;
+        scenario.requirements.joining_release = Some(TestRelease::Default);
+        scenario
+    },
+    define_rollouts(
+        "Settings: twenty bad revisions never reach a second node",
+        3,
+        settings::bad_revisions::check_bad_revisions,
+    ),
+    define_rollouts(
+        "Settings: five machines take a kubelet setting without a restart of a pod",
+        5,
+        settings::order::check_five_machines,
+    ),
+    define_rollouts(
+        "Settings: first boot, a power cut, a late worker and a backup",
+        3,
+        settings::lifecycle::check_lifecycle,
     ),
 ];
 

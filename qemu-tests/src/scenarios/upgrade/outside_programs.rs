@@ -12,6 +12,9 @@ use image_builder::find_repository_root;
 /// The minor version after that of `image/components/etcd`.
 pub(super) const NEXT_ETCD: &str = "3.7.5";
 const S3_SERVER: &str = "github.com/versity/versitygw/cmd/versitygw@v1.8.0";
+/// Dex 2.44.0, whose tag is no version of its module, and the API of that release.
+const DEX: [&str; 2] =
+    ["github.com/dexidp/dex/cmd/dex@v0.0.0-20250829100637-2dce75009acf", "github.com/dexidp/dex/api/v2@v2.4.0"];
 
 fn run_go(folder: &Path, arguments: &[&str]) -> Result<()> {
     let mut go = Command::new("go");
@@ -40,4 +43,15 @@ pub(super) fn build_s3_server() -> Result<PathBuf> {
     let key = CacheKey::builder("s3 server 1").input("package", S3_SERVER).finish();
     let build = |folder: &Path| run_go(folder, &["install", "-trimpath", S3_SERVER]);
     Ok(Cache::open()?.get_or_create("components/s3-server", &key, EntryCheck::Content, build)?.join("versitygw"))
+}
+
+/// Returns Dex, an issuer of OpenID Connect. `go install` refuses it, because its module replaces another one.
+pub(super) fn build_dex() -> Result<PathBuf> {
+    let key = CacheKey::builder("dex 1").input("packages", DEX.join(" ")).finish();
+    let build = |folder: &Path| {
+        run_go(folder, &["mod", "init", "kubeboot.local/dex"])?;
+        run_go(folder, &["get", DEX[0], DEX[1]])?;
+        run_go(folder, &["build", "-trimpath", "-ldflags=-s", "-o", "dex", "github.com/dexidp/dex/cmd/dex"])
+    };
+    Ok(Cache::open()?.get_or_create("components/dex", &key, EntryCheck::Content, build)?.join("dex"))
 }
