@@ -14,6 +14,7 @@ use model::etcd::Membership;
 use model::kubernetes::addons::inventory;
 use model::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use model::settings::pinned::PinnedSettings;
+use model::settings::revision::record::RevisionRecord;
 use model::slots::Slots;
 use protocol::admin::objects::{AdminObject, UserObject};
 use protocol::mesh::disk_format;
@@ -45,8 +46,20 @@ const WITHOUT_SAMPLE: [(&str, &[&str]); 4] = [
     ("a copy", &["slots-copy.json"]),
 ];
 /// Objects whose keys are data, not fields.
-const MAPS: [&str; 9] =
-    ["components", "leases", "overridden", "origins", "labels", "mirrors", "initial-cluster", "slots", "verdicts"];
+const MAPS: [&str; 12] = [
+    "components",
+    "leases",
+    "overridden",
+    "origins",
+    "labels",
+    "mirrors",
+    "initial-cluster",
+    "slots",
+    "verdicts",
+    "credentials",
+    "feature-gates",
+    "kernel.sysctls",
+];
 
 fn load_samples() -> serde_json::Map<String, Value> {
     serde_json::from_str(include_str!("stored_formats.json")).unwrap()
@@ -56,7 +69,9 @@ fn load_samples() -> serde_json::Map<String, Value> {
 fn rewrite(name: &str, sample: &Value) -> Value {
     let bytes = sample.as_str().map_or_else(|| sample.to_string().into_bytes(), |text| STANDARD.decode(text).unwrap());
     let (parse, encode) = (|text: String| text.parse().unwrap(), |bytes: &[u8]| json!(STANDARD.encode(bytes)));
-    match name {
+    // A format may have further samples, such as `upgrade with settings`.
+    match name.split(' ').next().unwrap() {
+        "revision.json" => json!(RevisionRecord::parse(&bytes).unwrap()),
         "cluster.json" => parse(ClusterRecord::parse(&bytes).unwrap().to_json()),
         "settings.json" => parse(PinnedSettings::parse(&sample.to_string()).unwrap().to_json()),
         "node.json" => parse(NodeIdentity::parse(&bytes).unwrap().to_json()),

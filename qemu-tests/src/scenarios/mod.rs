@@ -92,6 +92,8 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/model/src/slots",
             "init/model/src/upgrade",
             "init/model/src/cluster_upgrade",
+            "init/model/src/settings/revision",
+            "init/kubeboot/src/reconfigure",
             "image/builder/src/release",
         ],
     ),
