@@ -13,10 +13,10 @@ import (
 	"k8s.io/klog/v2"
 )
 
-// claim is a Node's pod CIDR with its flannel annotations. Each node writes its own annotations, so a claim is
+// claim is a Node's pod CIDRs with its flannel annotations. Each node writes its own annotations, so a claim is
 // validated before this node sends any traffic there.
 type claim struct {
-	block     netip.Prefix
+	blocks    blocks
 	created   time.Time
 	publicKey string // WireGuard's, decoded
 	lease     lease.Lease
@@ -24,14 +24,14 @@ type claim struct {
 
 // leases are the claims of the other nodes that were accepted, by the nodes' names.
 type leases struct {
-	network  netip.Prefix // all pods' addresses
-	own      netip.Prefix // this node's block
-	node     string       // this node's name
+	network  blocks // all pods' addresses
+	own      blocks // this node's
+	node     string // this node's name
 	accepted map[string]claim
 	refused  map[string]string // why a node's claim is ignored; logged when it changes
 }
 
-func newLeases(network, own netip.Prefix, node string) *leases {
+func newLeases(network, own blocks, node string) *leases {
 	return &leases{network: network, own: own, node: node, accepted: map[string]claim{}, refused: map[string]string{}}
 }
 
@@ -59,10 +59,10 @@ func (l *leases) update(node *corev1.Node) []lease.Event {
 		events = l.drop(younger)
 	}
 	before, known := l.accepted[node.Name]
-	if known && before.lease.Attrs.String() == wanted.lease.Attrs.String() && before.block == wanted.block {
+	if known && before.lease.Attrs.String() == wanted.lease.Attrs.String() && before.blocks == wanted.blocks {
 		return events
 	}
-	if known && before.block != wanted.block {
+	if known && before.blocks != wanted.blocks {
 		events = append(events, l.drop(node.Name)...)
 	}
 	l.accepted[node.Name] = wanted
@@ -87,58 +87,80 @@ func (l *leases) drop(name string) []lease.Event {
 // check returns why a claim is invalid. If it conflicts with the accepted claim of a younger node, it returns that
 // node's name.
 func (l *leases) check(name string, wanted claim) (younger string, err error) {
-	if !l.network.Contains(wanted.block.Addr()) {
-		return "", fmt.Errorf("%s is outside of the pods' network %s", wanted.block, l.network)
-	}
-	// All blocks of a cluster have one size, so two that overlap are equal.
-	if wanted.block.Bits() != l.own.Bits() {
-		return "", fmt.Errorf("%s is no block of %d bits, as every node has", wanted.block, l.own.Bits())
-	}
-	if wanted.block == l.own {
-		return "", fmt.Errorf("%s is this node's own block", wanted.block)
-	}
-	if wanted.lease.Attrs.BackendType == "vxlan" {
-		if mac := readVTEPMAC(wanted.lease); mac != deriveVTEPMAC(wanted.block).String() {
-			return "", fmt.Errorf("the VTEP MAC of %s is %s, not %q", wanted.block, deriveVTEPMAC(wanted.block), mac)
+	for family := range wanted.blocks {
+		if err := l.checkFamily(family, wanted); err != nil {
+			return "", err
 		}
 	}
 	for other, theirs := range l.accepted {
 		sameKey := wanted.publicKey != "" && wanted.publicKey == theirs.publicKey
-		if other == name || (theirs.block != wanted.block && !sameKey) {
+		if other == name || (!theirs.blocks.sharesBlock(wanted.blocks) && !sameKey) {
 			continue
 		}
 		if !wanted.created.Before(theirs.created) {
-			return "", fmt.Errorf("node %q is older and has the same block %s or WireGuard key", other, theirs.block)
+			return "", fmt.Errorf("node %q is older and has the same block %s or WireGuard key", other, theirs.blocks)
 		}
 		younger = other
 	}
 	return younger, nil
 }
 
-// readClaim reads a Node's block and annotations.
+// checkFamily returns why a claim's block of one family is invalid.
+func (l *leases) checkFamily(family int, wanted claim) error {
+	block, network, own := wanted.blocks[family], l.network[family], l.own[family]
+	if block.IsValid() != network.IsValid() {
+		return fmt.Errorf("%s has other IP families than the pods' network %s", wanted.blocks, l.network)
+	}
+	if !block.IsValid() {
+		return nil
+	}
+	if !network.Contains(block.Addr()) {
+		return fmt.Errorf("%s is outside of the pods' network %s", block, network)
+	}
+	// All blocks of a family have one size, so two that overlap are equal.
+	if block.Bits() != own.Bits() {
+		return fmt.Errorf("%s is no block of %d bits, as every node has", block, own.Bits())
+	}
+	if block == own {
+		return fmt.Errorf("%s is this node's own block", block)
+	}
+	if wanted.lease.Attrs.BackendType == "vxlan" {
+		if mac := readVTEPMAC(wanted.lease, family); mac != deriveVTEPMAC(block).String() {
+			return fmt.Errorf("the VTEP MAC of %s is %s, not %q", block, deriveVTEPMAC(block), mac)
+		}
+	}
+	return nil
+}
+
+// readClaim reads a Node's blocks and annotations.
 func readClaim(node *corev1.Node) (claim, error) {
-	block, err := netip.ParsePrefix(node.Spec.PodCIDR)
-	if err != nil || block != block.Masked() {
-		return claim{}, fmt.Errorf("spec.podCIDR is %q", node.Spec.PodCIDR)
+	pods, err := readBlocks(node)
+	if err != nil {
+		return claim{}, err
 	}
 	annotation := func(name string) string { return node.Annotations[annotationPrefix+"/"+name] }
-	found := claim{block: block, created: node.CreationTimestamp.Time}
+	found := claim{blocks: pods, created: node.CreationTimestamp.Time}
 	found.lease.Attrs.BackendType = annotation("backend-type")
-	prefix := net.IPNet{IP: block.Addr().AsSlice(), Mask: net.CIDRMask(block.Bits(), block.Addr().BitLen())}
-	data := ""
-	if block.Addr().Is4() {
-		data = annotation("backend-data")
-		found.lease.EnableIPv4, found.lease.Subnet = true, ip.FromIPNet(&prefix)
-		found.lease.Attrs.BackendData = json.RawMessage(data)
-		found.lease.Attrs.PublicIP, err = ip.ParseIP4(annotation("public-ip"))
-	} else {
-		data = annotation("backend-v6-data")
-		found.lease.EnableIPv6, found.lease.IPv6Subnet = true, ip.FromIP6Net(&prefix)
-		found.lease.Attrs.BackendV6Data = json.RawMessage(data)
-		found.lease.Attrs.PublicIPv6, err = ip.ParseIP6(annotation("public-ipv6"))
+	toIPNet := func(block netip.Prefix) *net.IPNet {
+		return &net.IPNet{IP: block.Addr().AsSlice(), Mask: net.CIDRMask(block.Bits(), block.Addr().BitLen())}
 	}
-	if err != nil {
-		return claim{}, fmt.Errorf("its public address: %w", err)
+	// With both families, data ends as that of IPv4, from which readPeer takes the WireGuard key.
+	data := ""
+	if pods[ipv6].IsValid() {
+		data = annotation("backend-v6-data")
+		found.lease.EnableIPv6, found.lease.IPv6Subnet = true, ip.FromIP6Net(toIPNet(pods[ipv6]))
+		found.lease.Attrs.BackendV6Data = json.RawMessage(data)
+		if found.lease.Attrs.PublicIPv6, err = ip.ParseIP6(annotation("public-ipv6")); err != nil {
+			return claim{}, fmt.Errorf("its public IPv6 address: %w", err)
+		}
+	}
+	if pods[ipv4].IsValid() {
+		data = annotation("backend-data")
+		found.lease.EnableIPv4, found.lease.Subnet = true, ip.FromIPNet(toIPNet(pods[ipv4]))
+		found.lease.Attrs.BackendData = json.RawMessage(data)
+		if found.lease.Attrs.PublicIP, err = ip.ParseIP4(annotation("public-ip")); err != nil {
+			return claim{}, fmt.Errorf("its public IPv4 address: %w", err)
+		}
 	}
 	if found.lease.Attrs.BackendType == "wireguard" {
 		// As bytes, the key is decoded from base64, in which one key has several spellings.
@@ -152,9 +174,9 @@ func readClaim(node *corev1.Node) (claim, error) {
 }
 
 // readVTEPMAC returns the MAC address that the lease names for the node's end of the VXLAN; empty if it names none.
-func readVTEPMAC(of lease.Lease) string {
+func readVTEPMAC(of lease.Lease, family int) string {
 	data := of.Attrs.BackendData
-	if of.EnableIPv6 {
+	if family == ipv6 {
 		data = of.Attrs.BackendV6Data
 	}
 	var named struct{ VtepMAC string }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
 	"strings"
 	"testing"
@@ -36,9 +37,24 @@ func vxlan(name, block, address string, created int) *corev1.Node {
 	return node(name, block, "vxlan", fmt.Sprintf(`{"VNI":1,"VtepMAC":%q}`, mac), address, created)
 }
 
+// combineFamilies returns a node that has the blocks and annotations of both.
+func combineFamilies(first, second *corev1.Node) *corev1.Node {
+	maps.Copy(first.Annotations, second.Annotations)
+	first.Spec.PodCIDRs = []string{first.Spec.PodCIDR, second.Spec.PodCIDR}
+	return first
+}
+
+func mustParseBlocks(texts ...string) blocks {
+	found, err := parseBlocks(texts...)
+	if err != nil {
+		panic(err)
+	}
+	return found
+}
+
 // newTestLeases returns the leases of a node with the pod CIDR 10.244.0.0/24.
 func newTestLeases() *leases {
-	return newLeases(netip.MustParsePrefix("10.244.0.0/16"), netip.MustParsePrefix("10.244.0.0/24"), "self")
+	return newLeases(mustParseBlocks("10.244.0.0/16"), mustParseBlocks("10.244.0.0/24"), "self")
 }
 
 // summarizeEvents formats events for comparison.
@@ -117,7 +133,7 @@ func TestAnotherNodesWireGuardKeyIsNotTaken(t *testing.T) {
 }
 
 func TestLeasesOfIPv6(t *testing.T) {
-	leases := newLeases(netip.MustParsePrefix("fd00:1:2:300::/56"), netip.MustParsePrefix("fd00:1:2:300::/64"), "self")
+	leases := newLeases(mustParseBlocks("fd00:1:2:300::/56"), mustParseBlocks("fd00:1:2:300::/64"), "self")
 	events := leases.update(vxlan("good", "fd00:1:2:301::/64", "2001:db8::11", 1))
 	if len(events) != 1 || events[0].Lease.IPv6Subnet.String() != "fd00:1:2:301::/64" || !events[0].Lease.EnableIPv6 {
 		t.Errorf("got %+v", events)
@@ -125,5 +141,27 @@ func TestLeasesOfIPv6(t *testing.T) {
 	expect(t, "outside", leases.update(vxlan("evil", "2001:db8::/64", "2001:db8::66", 1)), "")
 	if a, b := deriveVTEPMAC(netip.MustParsePrefix("fd00:1:2:301::/64")), deriveVTEPMAC(netip.MustParsePrefix("fd00:1:2:302::/64")); a.String() == b.String() {
 		t.Errorf("two nodes have the MAC address %s", a)
+	}
+}
+
+func TestDualStackLeaseNeedsValidBlocksOfBothFamilies(t *testing.T) {
+	leases := newLeases(mustParseBlocks("10.244.0.0/16", "fd00::/56"), mustParseBlocks("fd00::/64", "10.244.0.0/24"), "self")
+	good := combineFamilies(vxlan("good", "fd00:0:0:1::/64", "2001:db8::11", 1), vxlan("good", "10.244.1.0/24", "192.0.2.11", 1))
+	trimmed, _ := trimNode(good)
+	events := leases.update(trimmed.(*corev1.Node))
+	expect(t, "good", events, "+10.244.1.0/24 via 192.0.2.11")
+	if of := events[0].Lease; !of.EnableIPv4 || !of.EnableIPv6 || of.IPv6Subnet.String() != "fd00:0:0:1::/64" || of.Attrs.PublicIPv6.String() != "2001:db8::11" {
+		t.Errorf("got %+v", of)
+	}
+	other := func() *corev1.Node { return vxlan("other", "10.244.2.0/24", "192.0.2.12", 9) }
+	expect(t, "one family", leases.update(other()), "")
+	for what, second := range map[string]*corev1.Node{
+		"another's block":   vxlan("other", "fd00:0:0:1::/64", "2001:db8::12", 9),
+		"this node's block": vxlan("other", "fd00::/64", "2001:db8::12", 9),
+		"outside":           vxlan("other", "2001:db8::/64", "2001:db8::12", 9),
+		"no address":        vxlan("other", "fd00:0:0:2::/64", "", 9),
+		"no VTEP":           node("other", "fd00:0:0:2::/64", "vxlan", `null`, "2001:db8::12", 9),
+	} {
+		expect(t, what, leases.update(combineFamilies(other(), second)), "")
 	}
 }

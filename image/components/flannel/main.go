@@ -5,6 +5,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -13,6 +14,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -51,7 +53,7 @@ func main() {
 	flag.StringVar(&o.nodeName, "node-name", os.Getenv("NODE_NAME"), "name of this node (default $NODE_NAME)")
 	flag.StringVar(&o.netConf, "net-conf", "/run/kubeboot/config/flannel.json", "flannel's network configuration (net-conf.json)")
 	flag.StringVar(&o.subnetFile, "subnet-file", "/run/flannel/subnet.env", "file that gets the subnet and MTU")
-	flag.StringVar(&o.nodeIP, "node-ip", "", "address of this node for the other nodes (default: of the default route's interface)")
+	flag.StringVar(&o.nodeIP, "node-ip", "", "address of this node for the other nodes, or one of each family with a comma (default: of the default route's interface)")
 	klog.InitFlags(nil)
 	flag.Parse()
 	if *showVersion {
@@ -75,7 +77,7 @@ func run(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
-	block, err := waitForPodNetwork(ctx, client, o.nodeName)
+	own, err := waitForPodNetwork(ctx, client, o.nodeName)
 	if err != nil {
 		return err
 	}
@@ -83,7 +85,7 @@ func run(ctx context.Context, o options) error {
 	if err := os.Setenv("NODE_NAME", o.nodeName); err != nil {
 		return err
 	}
-	manager, err := newManager(ctx, o, client, block)
+	manager, err := newManager(ctx, o, client, own)
 	if err != nil {
 		return fmt.Errorf("subnet manager: %w", err)
 	}
@@ -133,23 +135,35 @@ func findExternalInterface(ctx context.Context, manager subnet.Manager, config *
 	if err != nil {
 		return nil, fmt.Errorf("IP families: %w", err)
 	}
-	var public ipmatch.PublicIPOpts
-	if address := net.ParseIP(nodeIP); address != nil && address.To4() != nil {
-		public.PublicIP = nodeIP
-	} else if address != nil {
-		public.PublicIPv6 = nodeIP
-	} else if nodeIP != "" {
-		return nil, fmt.Errorf("--node-ip %q is no IP address", nodeIP)
+	public, err := parseNodeIPs(nodeIP)
+	if err != nil {
+		return nil, err
 	}
-	lookup := nodeIP
-	if v4, v6 := manager.GetStoredPublicIP(ctx); v4 != "" || v6 != "" {
-		public.PublicIP, public.PublicIPv6 = v4, v6
-	}
+	// With both families, flannel finds the interface by the IPv4 address, and checks that it has the other one.
+	lookup := cmp.Or(public.PublicIP, public.PublicIPv6)
+	v4, v6 := manager.GetStoredPublicIP(ctx)
+	public.PublicIP, public.PublicIPv6 = cmp.Or(v4, public.PublicIP), cmp.Or(v6, public.PublicIPv6)
 	external, err := ipmatch.LookupExtIface(lookup, "", "", stack, public)
 	if err != nil {
 		return nil, fmt.Errorf("no interface for other nodes (--node-ip %q): %w", nodeIP, err)
 	}
 	return external, nil
+}
+
+// parseNodeIPs sorts the addresses of --node-ip by their family.
+func parseNodeIPs(text string) (ipmatch.PublicIPOpts, error) {
+	var public ipmatch.PublicIPOpts
+	for _, part := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' }) {
+		switch address := net.ParseIP(part); {
+		case address == nil:
+			return public, fmt.Errorf("--node-ip %q is no IP address", part)
+		case address.To4() != nil:
+			public.PublicIP = part
+		default:
+			public.PublicIPv6 = part
+		}
+	}
+	return public, nil
 }
 
 // applyTrafficRules lets pods' packets through, and masquerades those that leave the cluster.

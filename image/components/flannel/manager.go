@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"net/netip"
 	"os"
 	"time"
 
@@ -29,12 +28,12 @@ type manager struct {
 	config *subnet.Config
 	client kubernetes.Interface
 	node   string
-	block  netip.Prefix // this node's
+	blocks blocks // this node's
 	// listed is closed when WatchLeases has reported the leases that existed at its start.
 	listed chan struct{}
 }
 
-func newManager(ctx context.Context, o options, client kubernetes.Interface, block netip.Prefix) (*manager, error) {
+func newManager(ctx context.Context, o options, client kubernetes.Interface, own blocks) (*manager, error) {
 	text, err := os.ReadFile(o.netConf)
 	if err != nil {
 		return nil, err
@@ -66,7 +65,7 @@ func newManager(ctx context.Context, o options, client kubernetes.Interface, blo
 	if err != nil {
 		return nil, err
 	}
-	return &manager{Manager: of, config: config, client: client, node: o.nodeName, block: block, listed: make(chan struct{})}, nil
+	return &manager{Manager: of, config: config, client: client, node: o.nodeName, blocks: own, listed: make(chan struct{})}, nil
 }
 
 // GetNetworkConfig returns the configuration with its real backend.
@@ -76,18 +75,23 @@ func (m *manager) GetNetworkConfig(context.Context) (*subnet.Config, error) {
 
 // GetStoredMacAddresses returns the MAC addresses that the backend gives its devices, for IPv4 and IPv6.
 func (m *manager) GetStoredMacAddresses(context.Context) (string, string) {
-	mac := deriveVTEPMAC(m.block).String()
-	return mac, mac
+	var macs [2]string
+	for family, block := range m.blocks {
+		if block.IsValid() {
+			macs[family] = deriveVTEPMAC(block).String()
+		}
+	}
+	return macs[ipv4], macs[ipv6]
 }
 
 // WatchLeases reports the valid leases of the other nodes until ctx ends.
 func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWatchResult) error {
 	defer close(receiver)
-	network, err := readClusterCIDR(m.config)
+	network, err := readClusterCIDRs(m.config)
 	if err != nil {
 		return err
 	}
-	known := newLeases(network, m.block, m.node)
+	known := newLeases(network, m.blocks, m.node)
 	report := func(events []lease.Event) {
 		if len(events) == 0 {
 			return
@@ -122,12 +126,16 @@ func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWa
 	return ctx.Err()
 }
 
-// readClusterCIDR returns the range of all pod addresses.
-func readClusterCIDR(config *subnet.Config) (netip.Prefix, error) {
+// readClusterCIDRs returns the ranges of all pod addresses.
+func readClusterCIDRs(config *subnet.Config) (blocks, error) {
+	var texts []string
 	if config.EnableIPv4 {
-		return netip.ParsePrefix(config.Network.String())
+		texts = append(texts, config.Network.String())
 	}
-	return netip.ParsePrefix(config.IPv6Network.String())
+	if config.EnableIPv6 {
+		texts = append(texts, config.IPv6Network.String())
+	}
+	return parseBlocks(texts...)
 }
 
 // trimNode keeps only the fields that a lease needs, because images and conditions of thousands of nodes take memory.
@@ -144,6 +152,6 @@ func trimNode(object any) (any, error) {
 			CreationTimestamp: node.CreationTimestamp,
 			Annotations:       node.Annotations,
 		},
-		Spec: corev1.NodeSpec{PodCIDR: node.Spec.PodCIDR},
+		Spec: corev1.NodeSpec{PodCIDR: node.Spec.PodCIDR, PodCIDRs: node.Spec.PodCIDRs},
 	}, nil
 }

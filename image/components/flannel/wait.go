@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
@@ -38,14 +37,14 @@ func newClient(kubeconfig string) (kubernetes.Interface, error) {
 	return client, nil
 }
 
-// waitForPodNetwork returns the node's block of pod addresses once it has one. Flannel's own code would give up where the
+// waitForPodNetwork returns the node's blocks of pod addresses once it has them. Flannel's own code would give up where the
 // node has none yet.
-func waitForPodNetwork(ctx context.Context, client kubernetes.Interface, node string) (netip.Prefix, error) {
+func waitForPodNetwork(ctx context.Context, client kubernetes.Interface, node string) (blocks, error) {
 	pause, said := firstPause, ""
 	for {
-		block, waiting := fetchPodCIDR(ctx, client, node)
+		found, waiting := fetchNode(ctx, client, node)
 		if waiting == "" {
-			return netip.ParsePrefix(block)
+			return readBlocks(found)
 		}
 		if waiting != said {
 			said = waiting
@@ -54,27 +53,27 @@ func waitForPodNetwork(ctx context.Context, client kubernetes.Interface, node st
 		}
 		select {
 		case <-ctx.Done():
-			return netip.Prefix{}, ctx.Err()
+			return blocks{}, ctx.Err()
 		case <-time.After(pause):
 		}
 		pause = min(pause*3/2, longestPause)
 	}
 }
 
-// fetchPodCIDR returns the node's pod CIDR, or the reason to wait.
-func fetchPodCIDR(ctx context.Context, client kubernetes.Interface, node string) (block, waiting string) {
+// fetchNode returns the Node if flannel can use it, or the reason to wait.
+func fetchNode(ctx context.Context, client kubernetes.Interface, node string) (found *corev1.Node, waiting string) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	found, err := client.CoreV1().Nodes().Get(ctx, node, metav1.GetOptions{})
 	if waiting := explainWait(found, err, node); waiting != "" {
-		return "", waiting
+		return nil, waiting
 	}
 	// Every node may read its own Node. flannel lists all Nodes, which the agent of a new cluster has to permit first.
 	_, err = client.CoreV1().Nodes().List(ctx, metav1.ListOptions{Limit: 1})
 	if err != nil {
-		return "", fmt.Sprintf("the API server does not list the nodes: %v", err)
+		return nil, fmt.Sprintf("the API server does not list the nodes: %v", err)
 	}
-	return found.Spec.PodCIDR, ""
+	return found, ""
 }
 
 // explainWait returns why flannel can't use the Node yet.

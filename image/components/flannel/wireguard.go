@@ -35,7 +35,8 @@ type wireguardPeerData struct {
 }
 
 // wireguardBackend stands in for flannel's, which deletes its device when it stops and when it starts. This one leaves
-// the device and its sessions to the kernel, so packets flow while flanneld is replaced.
+// the device and its sessions to the kernel, so packets flow while flanneld is replaced. With dual stack, one
+// device carries both families between the nodes' IPv4 addresses.
 type wireguardBackend struct {
 	manager  *manager
 	external *backend.ExternalInterface
@@ -83,7 +84,8 @@ func (b *wireguardBackend) RegisterNetwork(ctx context.Context, _ *sync.WaitGrou
 	attributes := &lease.LeaseAttrs{BackendType: "wireguard"}
 	if config.EnableIPv4 {
 		attributes.PublicIP, attributes.BackendData = ip.FromIP(b.external.ExtAddr), data
-	} else {
+	}
+	if config.EnableIPv6 {
 		attributes.PublicIPv6, attributes.BackendV6Data = ip.FromIP6(b.external.ExtV6Addr), data
 	}
 	if n.lease, err = b.manager.AcquireLease(ctx, attributes); err != nil {
@@ -123,18 +125,24 @@ func (n *wireguardNetwork) ensureDevice(config *subnet.Config, identity wgtypes.
 	if err := errors.Join(netlink.LinkSetMTU(link, n.mtu), n.client.ConfigureDevice(n.device, identity)); err != nil {
 		return err
 	}
-	var pods *net.IPNet
+	var pods []*net.IPNet
 	if config.EnableIPv4 {
-		pods = config.Network.ToIPNet()
+		pods = append(pods, config.Network.ToIPNet())
 		err = ip.EnsureV4AddressOnLink(ip.IP4Net{IP: n.lease.Subnet.IP, PrefixLen: 32}, config.Network, link)
-	} else {
-		pods = config.IPv6Network.ToIPNet()
-		err = ip.EnsureV6AddressOnLink(ip.IP6Net{IP: n.lease.IPv6Subnet.IP, PrefixLen: 128}, config.IPv6Network, link)
+	}
+	if config.EnableIPv6 {
+		pods = append(pods, config.IPv6Network.ToIPNet())
+		err = errors.Join(err, ip.EnsureV6AddressOnLink(ip.IP6Net{IP: n.lease.IPv6Subnet.IP, PrefixLen: 128}, config.IPv6Network, link))
 	}
 	if err := errors.Join(err, netlink.LinkSetUp(link)); err != nil {
 		return err
 	}
-	return netlink.RouteReplace(&netlink.Route{LinkIndex: link.Attrs().Index, Scope: netlink.SCOPE_LINK, Dst: pods})
+	for _, network := range pods {
+		if err := netlink.RouteReplace(&netlink.Route{LinkIndex: link.Attrs().Index, Scope: netlink.SCOPE_LINK, Dst: network}); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Lease returns this node's lease.
@@ -199,12 +207,16 @@ func planPeerChanges(peers map[string]wgtypes.Key, event lease.Event) []wgtypes.
 	return changes
 }
 
-// readPeer returns a lease's block, and its node as a peer. The peer's blocks are not replaced, which would drop
+// readPeer returns a lease's first block, and its node as a peer. The peer's blocks are not replaced, which would drop
 // packets for a moment: the kernel gives each block to one peer anyway.
 func readPeer(of lease.Lease) (string, wgtypes.PeerConfig, error) {
 	block, address, text := of.Subnet.ToIPNet(), of.Attrs.PublicIP.ToIP(), of.Attrs.BackendData
-	if of.EnableIPv6 {
+	if !of.EnableIPv4 {
 		block, address, text = of.IPv6Subnet.ToIPNet(), of.Attrs.PublicIPv6.ToIP(), of.Attrs.BackendV6Data
+	}
+	allowed := []net.IPNet{*block}
+	if of.EnableIPv4 && of.EnableIPv6 {
+		allowed = append(allowed, *of.IPv6Subnet.ToIPNet())
 	}
 	var data wireguardPeerData
 	if err := json.Unmarshal(text, &data); err != nil {
@@ -212,7 +224,7 @@ func readPeer(of lease.Lease) (string, wgtypes.PeerConfig, error) {
 	}
 	key, err := wgtypes.ParseKey(data.PublicKey)
 	endpoint := &net.UDPAddr{IP: address, Port: int(data.Port)}
-	return block.String(), wgtypes.PeerConfig{PublicKey: key, Endpoint: endpoint, AllowedIPs: []net.IPNet{*block}}, err
+	return block.String(), wgtypes.PeerConfig{PublicKey: key, Endpoint: endpoint, AllowedIPs: allowed}, err
 }
 
 // planStalePeerRemoval removes the nodes that left while no flanneld ran.

@@ -54,3 +54,16 @@ func TestNodeThatLeftMeanwhileIsRemoved(t *testing.T) {
 		t.Fatalf("found %q", found)
 	}
 }
+
+func TestDualStackPeerHasBothBlocks(t *testing.T) {
+	data := fmt.Sprintf(`{"PublicKey":%q,"Port":51820}`, wgtypes.Key{1}.String())
+	found, err := readClaim(combineFamilies(
+		node("n", "fd00::/64", "wireguard", data, "2001:db8::2", 1), node("n", "10.244.2.0/24", "wireguard", data, "192.0.2.2", 1)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, peer, err := readPeer(found.lease)
+	if err != nil || peer.Endpoint.String() != "192.0.2.2:51820" || len(peer.AllowedIPs) != 2 || peer.AllowedIPs[1].String() != "fd00::/64" {
+		t.Fatalf("found %+v, %v", peer, err)
+	}
+}
