@@ -67,6 +67,7 @@ fn bootstrap_cluster(root: &SystemRoot) {
     let node = NodeIdentity {
         name: facts::choose_node_name(&facts, &validated.settings),
         address: [192, 0, 2, 10].into(),
+        second_address: None,
         machine_id: "0123456789abcdef0123456789abcdef".to_owned(),
     };
     let spec = ControlPlaneSpec {

@@ -145,6 +145,7 @@ fn render_settings_document() -> String {
     for key in KEYS {
         let form = match key.value_type {
             ValueType::Text => "one value",
+            ValueType::TextOrList => "one value, or several: as a list, or separated by commas",
             ValueType::List => "a list; on one line separated by commas",
             ValueType::Lines => "a list; on the command line the key is repeated",
             ValueType::Map => "a map; on one line `name=value`, separated by commas",

@@ -79,7 +79,12 @@ fn render_rules(network: NetworkSettings) -> String {
 }
 
 fn render_all_rules(settings: &Settings) -> String {
-    let node = NodeIdentity { name: "one".into(), address: [192, 0, 2, 10].into(), machine_id: "0".repeat(32) };
+    let node = NodeIdentity {
+        name: "one".into(),
+        address: [192, 0, 2, 10].into(),
+        second_address: None,
+        machine_id: "0".repeat(32),
+    };
     let policy = RenderContext {
         emulated_version: None,
         settings,

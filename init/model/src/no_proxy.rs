@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use crate::settings::{Cidr, Settings};
 
 /// Lists the entries of `no-proxy`, followed by the node itself and the cluster's own networks and names.
-pub fn list_direct_hosts(settings: &Settings, node_address: Option<IpAddr>) -> Vec<String> {
+pub fn list_direct_hosts(settings: &Settings, node_addresses: &[IpAddr]) -> Vec<String> {
     let (cluster, mut hosts) = (&settings.cluster, settings.egress.no_proxy.clone());
     hosts.extend(["localhost", "127.0.0.0/8", "::1"].map(str::to_owned));
-    hosts.extend(node_address.map(|address| address.to_string()));
-    hosts.extend([cluster.pod_cidr.to_string(), cluster.service_cidr.to_string()]);
+    hosts.extend(node_addresses.iter().map(ToString::to_string));
+    hosts.extend(cluster.all_cidrs().iter().map(ToString::to_string));
     hosts.extend([".svc".to_owned(), format!(".{}", cluster.dns_domain)]);
     hosts
 }

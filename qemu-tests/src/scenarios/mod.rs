@@ -11,6 +11,7 @@ mod consoles;
 mod control_planes;
 mod damage;
 mod discovery;
+mod dual_stack;
 mod guest_agent;
 mod hypervisors;
 mod inspection;
@@ -149,6 +150,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/model/src/sources/cloud/",
         ],
     ),
+    group(dual_stack::SCENARIOS, &["qemu-tests/src/scenarios/dual_stack", "image/components/flannel"]),
     group(attacks::SCENARIOS, &["qemu-tests/src/scenarios/attacks", "init/model/src/kubernetes"]),
     group(releases::SCENARIOS, &["qemu-tests/src/scenarios/releases", "image/components"]),
     group(

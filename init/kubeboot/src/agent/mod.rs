@@ -262,9 +262,9 @@ impl<'a> Agent<'a> {
                 manifests::apply_manifests(self.root, self.this_node.list_manifests(), &mut self.manifest_attempts)
                     .map(|()| true)
             }
-            AgentTask::AdmissionPolicies => {
-                reconcile::ensure_policies(&self.api()).map(|()| true).map_err(HostError::from)
-            }
+            AgentTask::AdmissionPolicies => reconcile::ensure_policies(&self.api(), &self.this_node.settings.cluster)
+                .map(|()| true)
+                .map_err(HostError::from),
             AgentTask::RemovedNodes => reconcile::deny_removed_nodes(&self.api(), clock::unix_seconds())
                 .map(|()| true)
                 .map_err(HostError::from),

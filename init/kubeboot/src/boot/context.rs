@@ -72,7 +72,7 @@ pub enum AddressWait {
 }
 
 /// How long a new machine may take to get its address. After that, preflight reports that it has none.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const ADDRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a waiting node says on the console what it waits for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a new machine with an implausible clock waits for a time server.
@@ -80,7 +80,7 @@ const TIME_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A shorter wait is not reported.
 const MIN_REPORTED_DURATION: Duration = Duration::from_millis(100);
 /// Time between checks of the network. A check takes a fraction of a millisecond.
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time between checks after a long wait. The cause is then outside this machine.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -275,7 +275,7 @@ impl BootContext {
                 return Err(build_preflight_error(errors));
             }
         };
-        let node = identify_node(root, &facts, settings, address.ip);
+        let node = identify_node(root, &facts, settings, &address);
         let goal = match role {
             Role::Init => BootGoal::founder(config, node),
             Role::Worker => BootGoal::joined_node(config, node, NodeRole::Worker)?,
@@ -471,13 +471,15 @@ fn describe_wait(report: &preflight::PreflightReport, timeout: &TimeoutError) ->
 
 /// Returns the identity of the node: the pinned one if the facts include it, else the current one. The address always
 /// comes from the facts: it is the pinned one, or the new one of a machine that has lost it.
-fn identify_node(root: &SystemRoot, facts: &Facts, settings: &Settings, address: std::net::IpAddr) -> NodeIdentity {
+fn identify_node(root: &SystemRoot, facts: &Facts, settings: &Settings, chosen: &NodeAddress) -> NodeIdentity {
+    let (address, second_address) = (chosen.ip, chosen.second_ip);
     let pinned =
         facts.pinned.as_ref().and_then(|_| files::read_optional(&root.path(paths::NODE_IDENTITY)).ok().flatten());
     let pinned = pinned.and_then(|bytes| NodeIdentity::parse(&bytes).ok());
-    pinned.map(|node| NodeIdentity { address, ..node }).unwrap_or_else(|| NodeIdentity {
+    pinned.map(|node| NodeIdentity { address, second_address, ..node }).unwrap_or_else(|| NodeIdentity {
         name: facts::choose_node_name(facts, settings),
         address,
+        second_address,
         machine_id: facts.machine_id.known().map(|id| id.as_str().to_owned()).unwrap_or_default(),
     })
 }

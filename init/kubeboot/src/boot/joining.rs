@@ -1,28 +1,32 @@
 //! The part of a boot that only a joining machine or a returning node has: requests to control planes, repeated until
 //! one answers.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use model::console_text::ErrorReport;
 use model::exit::Exit;
 use model::kubernetes::kubelet;
+use model::paths;
 use model::plan::PlanStep;
 use model::plan::joined_node_spec::split_at_enrolment;
+use model::settings::{Settings, join_with_commas, name_ip_family};
 use model::timeline::{EventKind, StepOutcome};
 use protocol::discovery::console_text as discovery_text;
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::join_handshake::Credential;
 
-use crate::boot::context::JoinedNode;
+use crate::boot::context::{ADDRESS_TIMEOUT, JoinedNode, POLL_INTERVAL};
 use crate::boot::reporter::{BootReporter, CommandError};
 use crate::boot::{build_setup_error, read_cluster_record};
 use crate::enrolment::client::{EnrolmentClient, describe_servers, list_known_servers, parse_servers};
 use crate::etcd::{EtcdJoinError, MembershipReply};
+use crate::machine::facts::{LatencyProbe, await_address, gather_facts_with};
 use crate::node::execute::EnrolmentResult;
 use crate::node::joined_node_files;
-use crate::sys::error::HostError;
+use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, systemd};
+use crate::sys::{clock, files, systemd};
 use crate::{etcd, node};
 
 /// A shorter check of the etcd membership changed nothing and is not reported.
@@ -53,8 +57,63 @@ pub fn execute_join_plan(
         }
         member.settings = granted.pinned_settings.settings.clone();
         member.own_settings = granted.pinned_settings.clone();
+        update_second_address(root, member)?;
     }
     execute_steps(root, reporter, after, Some(&granted))
+}
+
+/// Records the node's address of the second IP family. A joining machine learns only from its grant whether it needs
+/// one. Nothing is pinned yet, so its network-config can still be corrected.
+fn update_second_address(root: &SystemRoot, member: &mut JoinedNode) -> Result<(), CommandError> {
+    let node = &mut member.spec.node;
+    let second_address = match member.settings.cluster.is_dual_stack() {
+        true => await_second_address(root, &member.settings, node.address)?,
+        false => None,
+    };
+    if node.second_address == second_address {
+        return Ok(());
+    }
+    node.second_address = second_address;
+    files::write_atomic(&root.path(paths::NODE_IDENTITY), node.to_json().as_bytes(), 0o644)
+        .context(paths::NODE_IDENTITY)
+        .map_err(build_setup_error)
+}
+
+fn await_second_address(
+    root: &SystemRoot,
+    settings: &Settings,
+    primary: IpAddr,
+) -> Result<Option<IpAddr>, CommandError> {
+    let build_error = |reason: String, fix: String| {
+        CommandError {
+        exit: Exit::Preflight,
+        report: ErrorReport {
+            summary: "This machine can't join a dual-stack cluster".to_owned(),
+            reasons: vec![reason],
+            state: "The cluster has admitted it, but it is no node yet. The next attempt takes no further use of its token."
+                .to_owned(),
+            fix: vec![fix],
+        },
+    }
+    };
+    let (cluster, other_family) = (&settings.cluster, name_ip_family(!primary.is_ipv4()));
+    if cluster.pod_cidr.address.is_ipv4() != primary.is_ipv4() {
+        let [pods, services] = [cluster.pod_cidrs(), cluster.service_cidrs()].map(|cidrs| join_with_commas(&cidrs));
+        return Err(build_error(
+            format!("the cluster's primary family is {other_family}, and this machine has chosen {primary}"),
+            format!("give it the settings cluster.pod-cidr={pods} and cluster.service-cidr={services}."),
+        ));
+    }
+    // The certificates in the grant are for this primary address.
+    let mut settings = settings.clone();
+    (settings.node.ip, settings.node.ip_subnet) = (Some(primary), None);
+    systemd::notify_status(&format!("waiting for the node's {other_family} address"));
+    let mut facts = gather_facts_with(root, LatencyProbe::NewNodesOnly);
+    let address = await_address(root, &mut facts, &settings, ADDRESS_TIMEOUT, POLL_INTERVAL).map_err(|timeout| {
+        let fix = format!("give its card an {other_family} address, from the network's router or in network-config.");
+        build_error(timeout.last_seen, fix)
+    })?;
+    Ok(address.second_ip)
 }
 
 fn execute_steps(

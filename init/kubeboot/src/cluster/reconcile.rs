@@ -126,9 +126,9 @@ pub fn deny_removed_nodes(api: &ApiClient, now: UnixSeconds) -> Result<(), ApiEr
 ///
 /// # Errors
 /// The first request that fails.
-pub fn ensure_policies(api: &ApiClient) -> Result<(), ApiError> {
+pub fn ensure_policies(api: &ApiClient, cluster: &model::settings::ClusterSettings) -> Result<(), ApiError> {
     ensure_policy(api, certificate_requests::NAME, certificate_requests::build_policy())?;
-    ensure_policy(api, node_networks::NAME, node_networks::build_policy())
+    ensure_policy(api, node_networks::NAME, node_networks::build_policy(cluster))
 }
 
 fn ensure_policy(api: &ApiClient, name: &str, policy: Value) -> Result<(), ApiError> {
@@ -211,7 +211,7 @@ pub fn assign_first_node_cidr(
     if nodes.get("items").and_then(Value::as_array).is_none_or(Vec::is_empty) {
         return Ok(false);
     }
-    if let Some(patch) = network::build_first_node_cidr_patch(&nodes, node, settings.cluster.pod_cidr) {
+    if let Some(patch) = network::build_first_node_cidr_patch(&nodes, node, &settings.cluster.pod_cidrs()) {
         api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch)?;
     }
     Ok(true)

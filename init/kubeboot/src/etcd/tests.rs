@@ -122,7 +122,16 @@ fn create_machine(known: &[u8]) -> (tempfile::TempDir, SystemRoot, NodeIdentity)
     let root = SystemRoot::at(folder.path());
     std::fs::create_dir_all(root.path(paths::STATE)).unwrap();
     std::fs::write(root.path(paths::API_ENDPOINTS), build_endpoints(known).to_json()).unwrap();
-    (folder, root, NodeIdentity { name: "cp-9".into(), address: host_address(OWN_HOST), machine_id: "m".into() })
+    (
+        folder,
+        root,
+        NodeIdentity {
+            name: "cp-9".into(),
+            address: host_address(OWN_HOST),
+            second_address: None,
+            machine_id: "m".into(),
+        },
+    )
 }
 
 /// Joins etcd and returns the messages. `on_pause` is called at each longer pause with the time in seconds.

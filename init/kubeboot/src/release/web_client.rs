@@ -127,7 +127,7 @@ fn configure_proxy(root: &SystemRoot, settings: &Settings) -> Result<Proxy, Host
     let (http, https) = (parse(settings.egress.http_proxy.as_deref())?, parse(settings.egress.https_proxy.as_deref())?);
     let node = files::read_optional(&root.path(paths::NODE_IDENTITY)).ok().flatten();
     let node = node.and_then(|record| serde_json::from_slice::<NodeIdentity>(&record).ok());
-    let direct = no_proxy::list_direct_hosts(settings, node.map(|node| node.address));
+    let direct = no_proxy::list_direct_hosts(settings, &node.map(|node| node.addresses()).unwrap_or_default());
     Ok(Proxy::custom(move |url| {
         let (host, port) = (url.host_str()?, url.port_or_known_default()?);
         let proxy = if url.scheme() == "https" { &https } else { &http };

@@ -249,8 +249,7 @@ impl server::ServerBackend for EnrolmentServer {
     }
 
     fn rejected_ranges(&self) -> Vec<Cidr> {
-        let cluster = &self.this_node.settings.cluster;
-        vec![cluster.pod_cidr, cluster.service_cidr]
+        self.this_node.settings.cluster.all_cidrs()
     }
 
     fn load_facts(&self, query: &AdmissionQuery) -> Result<AdmissionFacts, HostError> {

@@ -83,7 +83,7 @@ impl WorkerServer {
                 bootstrapped_at: this_node.cluster.bootstrapped_at,
                 oldest_api_server: release,
                 newest_api_server: release,
-                pod_and_service_ranges: vec![cluster.pod_cidr, cluster.service_cidr],
+                pod_and_service_ranges: cluster.all_cidrs(),
             },
             node_key: issue::load_ed25519_key(root, paths::NODE_KEY)?,
             admin_service: WorkerAdmin::new(root, &name, &this_node.settings.join, programs, admin_lookup),

@@ -101,6 +101,9 @@ pub struct PinnedIdentity {
     pub name: String,
     /// The node's address.
     pub address: std::net::IpAddr,
+    /// With dual stack: its address of the other IP family.
+    #[serde(default, rename = "second-address")]
+    pub second_address: Option<std::net::IpAddr>,
 }
 
 /// One line of `/proc/swaps`.

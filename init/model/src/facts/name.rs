@@ -170,7 +170,8 @@ mod tests {
         assert!(choose_node_name(&facts, &settings).starts_with("node-"), "no character of it is valid");
         settings.name = Some("named".into());
         assert_eq!(choose_node_name(&facts, &settings), "named");
-        facts.pinned = Some(PinnedIdentity { name: "pinned".into(), address: [10, 0, 2, 15].into() });
+        facts.pinned =
+            Some(PinnedIdentity { name: "pinned".into(), address: [10, 0, 2, 15].into(), second_address: None });
         assert_eq!(choose_node_name(&facts, &settings), "pinned");
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::facts::{Fact, Facts, network_config};
-use crate::settings::{Cidr, NetworkdFile, Settings};
+use crate::settings::{Cidr, NetworkdFile, Settings, name_ip_family};
 
 /// The machine's own network, without what the node's pods add to it at run time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,6 +74,8 @@ pub struct Route {
 pub struct NodeAddress {
     /// The address.
     pub ip: IpAddr,
+    /// With dual stack: the same interface's address of the other IP family.
+    pub second_ip: Option<IpAddr>,
     /// Interface that has it.
     pub interface: String,
     /// That interface's MTU in bytes.
@@ -95,6 +97,8 @@ pub enum NodeAddressError {
     NoAddressInSubnet(Cidr),
     /// `node.ip` is not in the address family of `cluster.pod-cidr`, or other machines can't reach it.
     Unusable(IpAddr),
+    /// The cluster has both IP families, and the node's interface has no usable address of the second one.
+    NoSecondAddress { interface: String, family: &'static str },
 }
 
 impl fmt::Display for NodeAddressError {
@@ -110,6 +114,9 @@ impl fmt::Display for NodeAddressError {
                 write!(f, "node.ip is {subnet}, in which no interface has an address")
             }
             NodeAddressError::Unusable(ip) => write!(f, "node.ip is {ip}, which other nodes can't use"),
+            NodeAddressError::NoSecondAddress { interface, family } => {
+                write!(f, "the cluster is dual-stack, and {interface} has no {family} address that other nodes can use")
+            }
         }
     }
 }
@@ -117,7 +124,7 @@ impl fmt::Display for NodeAddressError {
 impl Facts {
     /// Chooses the node's address: the pinned one, else `node.ip`, else the first address of the default route's
     /// interface, in the family of `cluster.pod-cidr`. A node whose pinned address is gone gets another one, with
-    /// new certificates.
+    /// new certificates. With dual stack, the interface must also have an address of the other family.
     ///
     /// # Errors
     /// Why no address can be chosen.
@@ -126,6 +133,15 @@ impl Facts {
             Fact::Known(network) => network,
             Fact::Unknown(reason) => return Err(NodeAddressError::NetworkUnknown(reason.clone())),
         };
+        let mut address = self.choose_primary_address(network, settings)?;
+        if settings.cluster.is_dual_stack() {
+            let pinned = self.pinned.as_ref().and_then(|pinned| pinned.second_address);
+            address.second_ip = Some(network.choose_second_address(&address, pinned, &settings.os.network)?);
+        }
+        Ok(address)
+    }
+
+    fn choose_primary_address(&self, network: &Network, settings: &Settings) -> Result<NodeAddress, NodeAddressError> {
         let ipv4 = settings.cluster.pod_cidr.address.is_ipv4();
         if let Some(address) = self.pinned.as_ref().and_then(|pinned| network.find_address(pinned.address)) {
             return Ok(address);
@@ -180,7 +196,7 @@ impl Network {
     fn find_address(&self, ip: IpAddr) -> Option<NodeAddress> {
         let has_address = |interface: &&Interface| interface.addresses.iter().any(|address| address.ip == ip);
         let interface = self.interfaces.iter().find(has_address)?;
-        Some(NodeAddress { ip, interface: interface.name.clone(), mtu: interface.mtu })
+        Some(NodeAddress { ip, second_ip: None, interface: interface.name.clone(), mtu: interface.mtu })
     }
 
     /// Chooses the lowest address in a subnet, and prefers those that the network-config assigns. A wide subnet may
@@ -211,7 +227,25 @@ impl Network {
             (!is_in_gateway_network(address), !network_config::assigns_address(files, address.ip))
         });
         let address = addresses.first().ok_or_else(no_address)?;
-        Ok(NodeAddress { ip: address.ip, interface: interface.name.clone(), mtu: interface.mtu })
+        Ok(NodeAddress { ip: address.ip, second_ip: None, interface: interface.name.clone(), mtu: interface.mtu })
+    }
+
+    /// Chooses the address of the other family, on the same interface because flannel needs that: the pinned one, else
+    /// one that the network-config assigns, else the lowest. The facts have no temporary or tentative addresses.
+    fn choose_second_address(
+        &self,
+        primary: &NodeAddress,
+        pinned: Option<IpAddr>,
+        files: &[NetworkdFile],
+    ) -> Result<IpAddr, NodeAddressError> {
+        let ipv4 = !primary.ip.is_ipv4();
+        let addresses = self.interfaces.iter().filter(|it| it.name == primary.interface).flat_map(|it| &it.addresses);
+        let usable = addresses.map(|address| address.ip).filter(|ip| ip.is_ipv4() == ipv4 && !is_local_only(*ip));
+        let best = usable.min_by_key(|ip| (pinned != Some(*ip), !network_config::assigns_address(files, *ip), *ip));
+        best.ok_or_else(|| NodeAddressError::NoSecondAddress {
+            interface: primary.interface.clone(),
+            family: name_ip_family(ipv4),
+        })
     }
 }
 
@@ -241,7 +275,7 @@ mod tests {
     #[test]
     fn the_node_has_the_address_of_its_default_route() {
         let (facts, settings) = (sample::facts(), sample::settings());
-        let expected = NodeAddress { ip: ip("10.0.2.15"), interface: "eth0".into(), mtu: 1500 };
+        let expected = NodeAddress { ip: ip("10.0.2.15"), second_ip: None, interface: "eth0".into(), mtu: 1500 };
         assert_eq!(facts.node_address(&settings), Ok(expected));
         assert_eq!(facts.node_ip(&settings), Some(ip("10.0.2.15")));
     }
@@ -308,7 +342,7 @@ mod tests {
             facts.node_address(&settings)
         };
         assert_eq!(add_interface("cni0", "10.244.0.1"), Err(NodeAddressError::NoAddressInSubnet(subnet)));
-        let expected = NodeAddress { ip: ip("10.250.0.2"), interface: "eth1".into(), mtu: 1450 };
+        let expected = NodeAddress { ip: ip("10.250.0.2"), second_ip: None, interface: "eth1".into(), mtu: 1450 };
         assert_eq!(add_interface("eth1", "10.250.0.2"), Ok(expected));
         assert!(serde_json::json!(settings)["node"]["ip"].is_null(), "older releases read only an address there");
         assert_eq!(crate::settings::pinned::flatten_settings(&settings)["node.ip"], "10.128.0.0/9");
@@ -338,7 +372,7 @@ mod tests {
     #[test]
     fn node_replaces_a_lost_address() {
         let (mut facts, mut settings) = (sample::facts(), sample::settings());
-        let pin = |address| Some(PinnedIdentity { name: "node-a".into(), address });
+        let pin = |address| Some(PinnedIdentity { name: "node-a".into(), address, second_address: None });
         let current = facts.node_address(&settings).unwrap();
         facts.pinned = pin(ip("10.9.9.9"));
         for role in [Role::Init, Role::ControlPlane, Role::Worker] {
@@ -383,5 +417,33 @@ mod tests {
         let shown: Vec<String> =
             network.host_networks().iter().map(|(cidr, interface)| format!("{cidr} {interface}")).collect();
         assert_eq!(shown, ["10.0.2.0/24 eth0", "172.16.0.0/12 eth0"]);
+    }
+
+    #[test]
+    fn second_address_is_the_pinned_the_configured_or_the_lowest_one() {
+        let (mut facts, mut settings, mut network) = (sample::facts(), sample::settings(), sample::network());
+        settings.cluster = crate::kubernetes::sample::dual_stack_settings().cluster;
+        let address = |text| InterfaceAddress { ip: ip(text), prefix: 64 };
+        network.interfaces[1].addresses.retain(|address| address.ip.is_ipv4());
+        network.interfaces[1].addresses.push(address("fe80::1"));
+        facts.network = Fact::Known(network.clone());
+        let missing = NodeAddressError::NoSecondAddress { interface: "eth0".into(), family: "IPv6" };
+        assert_eq!(facts.node_address(&settings), Err(missing));
+        let report = crate::preflight::run_checks(&facts, &settings, Role::Init);
+        assert!(report.findings(crate::preflight::Severity::Error).any(|it| it.fix.starts_with("give eth0 an IPv6")));
+
+        network.interfaces[1].addresses.extend(["fd07::9", "2001:db8::5", "fd07::7"].map(address));
+        facts.network = Fact::Known(network);
+        let choose = |facts: &Facts, settings: &Settings| facts.node_address(settings).unwrap().second_ip;
+        assert_eq!(choose(&facts, &sample::settings()), None);
+        assert_eq!(choose(&facts, &settings), Some(ip("2001:db8::5")));
+        let text = "[Match]\nName=eth0\n\n[Network]\nAddress=fd07::7/64\n".to_owned();
+        settings.os.network = vec![NetworkdFile { name: "10-kubeboot-000-lan.network".to_owned(), text }];
+        assert_eq!(choose(&facts, &settings), Some(ip("fd07::7")));
+        for (pinned, expected) in [("fd07::9", "fd07::9"), ("fd07::99", "fd07::7")] {
+            let second_address = Some(ip(pinned));
+            facts.pinned = Some(PinnedIdentity { name: "a".into(), address: ip("10.0.2.15"), second_address });
+            assert_eq!(choose(&facts, &settings), Some(ip(expected)));
+        }
     }
 }

@@ -69,11 +69,14 @@ impl NotReady {
 }
 
 impl Facts {
-    /// Why `address` should not be used yet; none if it can be. A pinned address, or one from `node.ip`, always can.
+    /// Why `address` should not be used yet; none if it can be. A pinned address, or one from `node.ip`, always can,
+    /// but a new second address waits for the network-config.
     pub fn check_network_ready(&self, settings: &Settings, address: &NodeAddress) -> Option<NotReady> {
         let Fact::Known(network) = &self.network else { return None };
         let is_pinned = self.pinned.as_ref().is_some_and(|pinned| pinned.address == address.ip);
-        if is_pinned || settings.node.ip.is_some() {
+        let is_certain = is_pinned || settings.node.ip.is_some();
+        let pinned_second = self.pinned.as_ref().and_then(|pinned| pinned.second_address);
+        if is_certain && address.second_ip.is_none_or(|ip| pinned_second == Some(ip)) {
             return None;
         }
         let ipv4 = settings.cluster.pod_cidr.address.is_ipv4();
@@ -87,6 +90,9 @@ impl Facts {
                 other => format!("systemd-networkd says {} by {other}", link.state),
             };
             return Some(NotReady::NotConfigured { interface: link.name.clone(), file: file.to_owned(), observed });
+        }
+        if is_certain {
+            return None;
         }
         let old = self.pinned.as_ref().filter(|_| settings.role != Some(Role::Worker));
         if let Some(late) = old.and_then(|old| check_old_address(network, old.address, address)) {
@@ -275,7 +281,11 @@ mod tests {
     fn control_plane_waits_for_an_old_address_that_may_be_late() {
         let find_wait = |role, old: &str, cards: &[&str]| {
             let mut facts = facts(cards.iter().map(|name| link(name, "configured", DHCP_FILE)).collect());
-            facts.pinned = Some(crate::facts::PinnedIdentity { name: "a".into(), address: old.parse().unwrap() });
+            facts.pinned = Some(crate::facts::PinnedIdentity {
+                name: "a".into(),
+                address: old.parse().unwrap(),
+                second_address: None,
+            });
             let settings = Settings { role: Some(role), ..sample::settings() };
             let late = facts.check_network_ready(&settings, &facts.node_address(&settings).unwrap());
             let has_ended = |time| late.as_ref().is_none_or(|late| late.may_be_ignored(time, time));

@@ -243,7 +243,7 @@ pub fn build_proxy_variables(
         variables.extend(url.clone().filter(|url| is_allowed(url)).map(|url| (name, url)));
     }
     if !variables.is_empty() {
-        let no_proxy = list_direct_hosts(context.settings, Some(context.node.address));
+        let no_proxy = list_direct_hosts(context.settings, &context.node.addresses());
         variables.push(("NO_PROXY", no_proxy.join(",")));
     }
     variables

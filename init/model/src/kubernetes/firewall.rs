@@ -34,10 +34,17 @@ pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
 
 /// Renders the nftables table that blocks pods and external traffic, for nft(8).
 fn render_rules(context: &RenderContext<'_>) -> String {
-    let pods = context.settings.cluster.pod_cidr;
-    let family = nftables_family(pods.address);
     let kubeboot_ports = format!("meta l4proto {{ tcp, udp }} th dport {}-{}", ports::ENROLMENT, ports::DISCOVERY);
-    let mut input = format!("    {kubeboot_ports} {family} saddr {pods} counter jump drop_pod_packets\n");
+    let mut input = String::new();
+    let mut forward =
+        "    # Nodes must not forward packets to these ports of other machines. Pods may use them among themselves.\n"
+            .to_owned();
+    for pods in context.settings.cluster.pod_cidrs() {
+        let family = nftables_family(pods.address);
+        let _ = writeln!(input, "    {kubeboot_ports} {family} saddr {pods} counter jump drop_pod_packets");
+        let _ = writeln!(forward, "    {kubeboot_ports} {family} daddr {pods} accept");
+    }
+    let _ = writeln!(forward, "    {kubeboot_ports} counter jump drop_pod_packets");
     for interface in POD_INTERFACES {
         // Matches any source address, because a pod's interface also has a link-local address.
         let _ = writeln!(input, "    {kubeboot_ports} iifname \"{interface}\" counter jump drop_pod_packets");
@@ -53,11 +60,6 @@ fn render_rules(context: &RenderContext<'_>) -> String {
     let chain = |hook: &str, rules: &str| {
         format!("  chain {hook} {{\n    type filter hook {hook} priority -10; policy accept;\n{rules}  }}\n")
     };
-    let mut forward = format!(
-        "    # Nodes must not forward packets to these ports of other machines. Pods may use them among themselves.\n    \
-         {kubeboot_ports} {family} daddr {pods} accept\n    \
-         {kubeboot_ports} counter jump drop_pod_packets\n"
-    );
     // A pod on the host's network may receive discovery queries. Clients accept answers only from the discovery
     // port.
     let mut output = format!(
@@ -109,14 +111,17 @@ fn render_external_traffic_chain(context: &RenderContext<'_>) -> String {
     if network.backend == NetworkBackend::None {
         return String::new();
     }
-    let (pods, services) = (cluster.pod_cidr, cluster.service_cidr);
-    let family = nftables_family(pods.address);
+    let blocks = cluster.pod_cidrs().into_iter().zip(cluster.service_cidrs());
+    let families: Vec<_> = blocks.map(|(pods, services)| (nftables_family(pods.address), pods, services)).collect();
     let mut rules = "    ct state established,related accept\n".to_owned();
     // Anybody can send packets to the VXLAN port. Nodes send only packets from and to pod addresses through the
     // tunnel, so an outside sender never receives a reply.
     for tunnel in ["flannel.*", "flannel-v6.*"] {
-        let _ = writeln!(rules, "    iifname \"{tunnel}\" {family} saddr != {pods} {family} daddr {pods} counter drop");
-        let _ = writeln!(rules, "    iifname \"{tunnel}\" {family} daddr {services} counter drop");
+        for (family, pods, services) in &families {
+            let _ =
+                writeln!(rules, "    iifname \"{tunnel}\" {family} saddr != {pods} {family} daddr {pods} counter drop");
+            let _ = writeln!(rules, "    iifname \"{tunnel}\" {family} daddr {services} counter drop");
+        }
     }
     for interface in ["lo"].iter().chain(&POD_INTERFACES) {
         let _ = writeln!(rules, "    iifname \"{interface}\" accept");
@@ -124,12 +129,14 @@ fn render_external_traffic_chain(context: &RenderContext<'_>) -> String {
     for allowed in &network.allow_from {
         let _ = writeln!(rules, "    {} saddr {allowed} accept", nftables_family(allowed.address));
     }
-    // With `host-gw` the other nodes route to pods without a tunnel. Their packets look the same as those of other
-    // machines on the network.
-    if network.backend != NetworkBackend::HostGw {
-        let _ = writeln!(rules, "    {family} daddr {pods} counter drop");
+    for (family, pods, services) in &families {
+        // With `host-gw` the other nodes route to pods without a tunnel. Their packets look the same as those of other
+        // machines on the network.
+        if network.backend != NetworkBackend::HostGw {
+            let _ = writeln!(rules, "    {family} daddr {pods} counter drop");
+        }
+        let _ = writeln!(rules, "    {family} daddr {services} counter drop");
     }
-    let _ = writeln!(rules, "    {family} daddr {services} counter drop");
     format!("  chain drop_external {{\n    type filter hook prerouting priority -150; policy accept;\n{rules}  }}\n")
 }
 
@@ -180,5 +187,17 @@ mod tests {
         let host_gw_rules = render(NetworkBackend::HostGw, &[]);
         assert!(!host_gw_rules.contains(&format!("    {pods}")) && host_gw_rules.contains(services));
         assert!(!render(NetworkBackend::None, &[]).contains("prerouting"));
+    }
+
+    #[test]
+    fn dual_stack_has_the_rules_of_both_families() {
+        let render_lines = |settings| {
+            let rules = render_rules(&sample::render_context(&settings, &sample::node()));
+            rules.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
+        };
+        let (both, mut ipv6) = (sample::dual_stack_settings(), sample::settings());
+        ipv6.cluster.pod_cidr = both.cluster.second_pod_cidr.unwrap();
+        ipv6.cluster.service_cidr = both.cluster.second_service_cidr.unwrap();
+        assert_eq!(render_lines(both), &render_lines(sample::settings()) | &render_lines(ipv6));
     }
 }

@@ -9,7 +9,7 @@ use crate::kubernetes::static_pods::CIPHER_SUITES;
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, select_dns_address, yaml};
 use crate::node_removal::SHUTDOWN_GRACE_SECONDS;
 use crate::paths;
-use crate::settings::Settings;
+use crate::settings::{Settings, join_with_commas};
 
 /// Directory for FlexVolume plugins. The default directory is on the read-only root file system.
 pub const VOLUME_PLUGIN_DIR: &str = "/var/lib/kubelet/volume-plugins";
@@ -70,7 +70,7 @@ fn build_arguments(context: &RenderContext<'_>) -> String {
     let mut arguments = vec![
         "--kubeconfig=/etc/kubernetes/kubelet.conf".to_owned(),
         format!("--hostname-override={}", context.node.name),
-        format!("--node-ip={}", context.node.address),
+        format!("--node-ip={}", join_with_commas(&context.node.addresses())),
     ];
     if context.settings.programs.has_external_cloud_provider() {
         arguments.push("--cloud-provider=external".to_owned());

@@ -202,10 +202,19 @@ pub mod sample {
         settings
     }
 
+    /// The same settings with IPv6 as the second family.
+    pub fn dual_stack_settings() -> Settings {
+        let mut settings = settings();
+        settings.cluster.second_pod_cidr = Some("fd00:10:244::/56".parse().unwrap());
+        settings.cluster.second_service_cidr = Some("fd00:10:96::/112".parse().unwrap());
+        settings
+    }
+
     pub fn node() -> NodeIdentity {
         NodeIdentity {
             name: "one".into(),
             address: "192.0.2.10".parse().unwrap(),
+            second_address: None,
             machine_id: "0123456789abcdef0123456789abcdef".into(),
         }
     }
@@ -285,6 +294,30 @@ mod tests {
         assert!(all.contains("https://[::1]:2379"));
         assert!(!all.contains("2001:db8::10:"), "an address and a port run together");
         insta::assert_snapshot!(format_files(&network::render_files(&context)));
+    }
+
+    #[test]
+    fn dual_stack_reaches_every_program_but_not_etcd() {
+        let (mut settings, mut node) = (sample::dual_stack_settings(), sample::node());
+        settings.egress.https_proxy = Some("http://proxy:3128".into());
+        node.second_address = "2001:db8::10".parse().ok();
+        let context = sample::render_context(&settings, &node);
+        let all = format_files(&[render_boot_files(&context), render_agent_files(&context)].concat());
+        for (text, count) in [
+            ("--node-ip=192.0.2.10,2001:db8::10", 2),
+            ("--service-cluster-ip-range=10.96.0.0/16,fd00:10:96::/112", 2),
+            ("--cluster-cidr=10.244.0.0/16,fd00:10:244::/56", 1),
+            ("\"Network\": \"10.244.0.0/16\"", 1),
+            ("\"IPv6Network\": \"fd00:10:244::/56\"", 1),
+            ("\"EnableIPv6\": true", 1),
+            ("EnableIPv4", 0),
+            ("\"mtu\": 1430", 1),
+            ("[2001:db8::10]", 0),
+        ] {
+            assert_eq!(all.matches(text).count(), count, "{text} in {all}");
+        }
+        assert!(all.lines().any(|line| line.starts_with("clusterCIDR") && line.contains("/16,fd00:10:244::/56")));
+        assert!(all.contains("2001:db8::10,10.244.0.0/16,fd00:10:244::/56,10.96.0.0/16,fd00:10:96::/112,.svc"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, format_endpoint, yaml};
 use crate::paths;
-use crate::settings::{Cidr, KubeProxyMode, NetworkBackend};
+use crate::settings::{Cidr, KubeProxyMode, NetworkBackend, join_with_commas};
 
 /// Renders the configuration of the components that the user does not replace.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
@@ -13,7 +13,8 @@ pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
         files.push(RenderedFile::new(FLANNEL_CONFIG_PATH, format_json(&build_flannel_config(context))));
         let arguments = format!(
             "FLANNELD_ARGS=--kubeconfig=/etc/kubernetes/flannel.conf --node-name={} --node-ip={} --net-conf={FLANNEL_CONFIG_PATH}\n",
-            context.node.name, context.node.address
+            context.node.name,
+            join_with_commas(&context.node.addresses())
         );
         files.push(RenderedFile::new(format!("{}/flanneld.env", paths::RENDERED_CONFIG), arguments));
     }
@@ -35,17 +36,18 @@ fn format_json(value: &Value) -> String {
 
 /// Returns `net-conf.json` (flannel's Documentation/configuration.md).
 fn build_flannel_config(context: &RenderContext<'_>) -> Value {
-    let pods = context.settings.cluster.pod_cidr;
+    let pods = context.settings.cluster.pod_cidrs();
     let backend = match context.settings.network.backend {
         NetworkBackend::Vxlan | NetworkBackend::None => "vxlan",
         NetworkBackend::HostGw => "host-gw",
         NetworkBackend::Wireguard => "wireguard",
     };
     let mut config = json!({"EnableNFTables": true, "Backend": {"Type": backend}});
-    if pods.address.is_ipv4() {
-        config["Network"] = json!(pods.to_string());
-    } else {
-        config["EnableIPv4"] = json!(false);
+    match pods.iter().find(|pods| pods.address.is_ipv4()) {
+        Some(pods) => config["Network"] = json!(pods.to_string()),
+        None => config["EnableIPv4"] = json!(false),
+    }
+    if let Some(pods) = pods.iter().find(|pods| pods.address.is_ipv6()) {
         config["EnableIPv6"] = json!(true);
         config["IPv6Network"] = json!(pods.to_string());
     }
@@ -63,7 +65,7 @@ fn build_kube_proxy_config(context: &RenderContext<'_>) -> Value {
         "mode": "nftables",
         "bindAddress": unspecified,
         "clientConnection": {"kubeconfig": "/etc/kubernetes/kube-proxy.conf"},
-        "clusterCIDR": context.settings.cluster.pod_cidr,
+        "clusterCIDR": join_with_commas(&settings.cluster.pod_cidrs()),
         "detectLocalMode": "ClusterCIDR",
         "enableProfiling": false,
         // Also covers Services that were created before the API server denied external IPs.
@@ -99,21 +101,22 @@ fn choose_block_prefix(pods: Cidr) -> u8 {
 
 /// Returns how many nodes get a block of the pod CIDR. None if the user's own network plugin may not need any.
 pub fn count_node_blocks(settings: &crate::settings::Settings) -> Option<u64> {
-    let pods = settings.cluster.pod_cidr;
-    let bits = choose_block_prefix(pods).saturating_sub(pods.prefix);
+    // With dual stack, a node needs a block of each family.
+    let count_bits = |pods: Cidr| choose_block_prefix(pods).saturating_sub(pods.prefix);
+    let bits = settings.cluster.pod_cidrs().into_iter().map(count_bits).min()?;
     1u64.checked_shl(bits.into()).filter(|_| settings.network.backend != NetworkBackend::None)
 }
 
 /// Returns the patch that sets the pod CIDR of a cluster's first node. Returns none if the node has one already,
 /// or if it is not the only node: then another node may have that CIDR. `nodes` is a NodeList, which must contain
 /// at least two nodes if the cluster has that many.
-pub fn build_first_node_cidr_patch(nodes: &Value, node: &str, pods: Cidr) -> Option<Value> {
+pub fn build_first_node_cidr_patch(nodes: &Value, node: &str, pods: &[Cidr]) -> Option<Value> {
     let items = nodes.get("items")?.as_array()?;
     let [only_node] = items.as_slice() else { return None };
     let has_cidr = only_node.pointer("/spec/podCIDR").is_some();
     let is_expected = only_node.pointer("/metadata/name")?.as_str()? == node;
-    let cidr = compute_first_node_cidr(pods);
-    (is_expected && !has_cidr).then(|| json!({"spec": {"podCIDR": cidr, "podCIDRs": [cidr]}}))
+    let cidrs: Vec<Cidr> = pods.iter().copied().map(compute_first_node_cidr).collect();
+    (is_expected && !has_cidr).then(|| json!({"spec": {"podCIDR": cidrs.first(), "podCIDRs": cidrs}}))
 }
 
 /// Renders the template of the CNI configuration. containerd inserts the node's pod CIDRs (its
@@ -125,7 +128,9 @@ pub fn build_first_node_cidr_patch(nodes: &Value, node: &str, pods: Cidr) -> Opt
 pub fn render_cni_template(context: &RenderContext<'_>) -> String {
     let network = &context.settings.network;
     let uplink_mtu = network.mtu.unwrap_or(context.mtu);
-    let mtu = uplink_mtu.saturating_sub(compute_tunnel_overhead(network.backend, context.node.address.is_ipv4()));
+    // A pod's interface has one MTU for both families.
+    let is_ipv4_only = context.node.addresses().iter().all(|address| address.is_ipv4());
+    let mtu = uplink_mtu.saturating_sub(compute_tunnel_overhead(network.backend, is_ipv4_only));
     format!(
         r#"{{
   "cniVersion": "1.0.0",
@@ -186,7 +191,7 @@ mod tests {
     fn only_a_single_node_without_a_cidr_gets_the_first_one() {
         let pods: Cidr = "10.244.0.0/16".parse().unwrap();
         let node = |name: &str, spec: Value| json!({"metadata": {"name": name}, "spec": spec});
-        let patch = |items: &[Value]| build_first_node_cidr_patch(&json!({"items": items}), "one", pods);
+        let patch = |items: &[Value]| build_first_node_cidr_patch(&json!({"items": items}), "one", &[pods]);
         let (new, other) = (node("one", json!({})), node("two", json!({})));
         let expected = json!({"spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24"]}});
         assert_eq!(patch(std::slice::from_ref(&new)), Some(expected));
@@ -202,5 +207,18 @@ mod tests {
         settings.network.mtu = Some(9000);
         settings.network.backend = NetworkBackend::HostGw;
         assert!(render_cni_template(&sample::render_context(&settings, &node)).contains("\"mtu\": 9000"));
+    }
+
+    #[test]
+    fn dual_stack_node_needs_a_block_of_each_family() {
+        let mut settings = sample::dual_stack_settings();
+        let nodes = json!({"items": [{"metadata": {"name": "one"}, "spec": {}}]});
+        let spec = json!({"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00:10:244::/64"]});
+        let patch = build_first_node_cidr_patch(&nodes, "one", &settings.cluster.pod_cidrs());
+        assert_eq!(patch, Some(json!({"spec": spec})));
+        for (ipv6, count) in [("fd00::/48", 256), ("fd00::/60", 16)] {
+            settings.cluster.second_pod_cidr = ipv6.parse().ok();
+            assert_eq!(count_node_blocks(&settings), Some(count));
+        }
     }
 }

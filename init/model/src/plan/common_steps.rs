@@ -9,6 +9,7 @@ use crate::paths::{self, derive_temp_path};
 use crate::plan::observed_files::{ObservedEntry, ObservedFiles};
 use crate::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use crate::plan::{PlanStep, file_checks};
+use crate::settings::join_with_commas;
 use crate::settings::pinned::PinnedSettings;
 
 /// A directory, its mode, and whether only kubeboot uses it. kubeboot does not change the mode of other
@@ -72,7 +73,8 @@ pub fn find_node_identity_problem(observed: &ObservedFiles, wanted: &NodeIdentit
     match file_checks::read_contents(observed, paths::NODE_IDENTITY).map(NodeIdentity::parse) {
         Ok(Ok(node)) if node == *wanted => None,
         Ok(Ok(node)) if has_new_address(observed, wanted) => {
-            Some(format!("the node's address changes from {} to {}", node.address, wanted.address))
+            let [old, new] = [&node, wanted].map(|node| join_with_commas(&node.addresses()));
+            Some(format!("the node's address changes from {old} to {new}"))
         }
         Ok(Ok(_)) => Some("it differs from what it should be".to_owned()),
         Ok(Err(reason)) => Some(format!("unreadable: {reason}")),
@@ -84,7 +86,8 @@ pub fn find_node_identity_problem(observed: &ObservedFiles, wanted: &NodeIdentit
 /// from what they should say, and are issued again.
 pub fn has_new_address(observed: &ObservedFiles, wanted: &NodeIdentity) -> bool {
     let stored = observed.contents(paths::NODE_IDENTITY).and_then(|bytes| NodeIdentity::parse(bytes).ok());
-    stored.is_some_and(|stored| NodeIdentity { address: wanted.address, ..stored } == *wanted)
+    let NodeIdentity { address, second_address, .. } = *wanted;
+    stored.is_some_and(|stored| NodeIdentity { address, second_address, ..stored } == *wanted)
 }
 
 /// Corrects the mode of a file that has another one.

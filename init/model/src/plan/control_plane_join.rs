@@ -52,6 +52,7 @@ mod tests {
             node: NodeIdentity {
                 name: "two".into(),
                 address: "192.0.2.12".parse().unwrap(),
+                second_address: None,
                 machine_id: "0123456789abcdef0123456789abcdef".into(),
             },
         }

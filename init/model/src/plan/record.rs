@@ -126,11 +126,19 @@ pub struct NodeIdentity {
     pub name: String,
     /// The address at which other machines reach the node.
     pub address: IpAddr,
+    /// With dual stack: its address of the other IP family. Only Kubernetes and the pod network use it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_address: Option<IpAddr>,
     /// `/etc/machine-id` when the identity was pinned.
     pub machine_id: String,
 }
 
 impl NodeIdentity {
+    /// The node's addresses, the one of the primary family first.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        [self.address].into_iter().chain(self.second_address).collect()
+    }
+
     /// Formats the record as it is written to disk.
     pub fn to_json(&self) -> String {
         encode_json(self)

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use crate::facts::network_config::{list_default_gateways, list_static_addresses, read_match_section};
 use crate::facts::ports::RESERVED_PORTS;
-use crate::facts::{Fact, ListeningSocket, NodeAddressError};
+use crate::facts::{Fact, ListeningSocket, NodeAddress, NodeAddressError};
 use crate::kubernetes::network::compute_tunnel_overhead;
 use crate::preflight::{CheckContext, CheckOutcome, Finding, Severity, check_if_known, error, warning};
-use crate::settings::{Cidr, NetworkBackend, NetworkdFile, Role};
+use crate::settings::{Cidr, NetworkBackend, NetworkdFile, Role, name_ip_family};
 
 /// Checks that there is a network card for each entry of the network-config.
 pub(super) fn check_network_config(context: &CheckContext) -> CheckOutcome {
@@ -50,7 +50,7 @@ pub(super) fn check_node_address(context: &CheckContext) -> CheckOutcome {
     };
     let ipv4 = context.settings.cluster.pod_cidr.address.is_ipv4();
     let routes = network.default_routes(ipv4);
-    let family = if ipv4 { "IPv4" } else { "IPv6" };
+    let family = name_ip_family(ipv4);
     match facts.node_address(context.settings) {
         Err(problem) => {
             let mut finding = match problem {
@@ -71,11 +71,10 @@ pub(super) fn check_node_address(context: &CheckContext) -> CheckOutcome {
             }
             finding.into()
         }
-        Ok(address) if routes.is_empty() => warning(
-            format!("no {family} default route: programs on this node can't reach Services from {}", address.ip),
-            "add a default route, even one that leads nowhere",
-        )
-        .into(),
+        Ok(address) if routes.is_empty() => report_missing_route(address.ip).into(),
+        Ok(NodeAddress { second_ip: Some(ip), .. }) if network.default_routes(ip.is_ipv4()).is_empty() => {
+            report_missing_route(ip).into()
+        }
         Ok(_) => match routes[..] {
             [first, second, ..]
                 if first.metric == second.metric
@@ -96,6 +95,14 @@ pub(super) fn check_node_address(context: &CheckContext) -> CheckOutcome {
             _ => CheckOutcome::Pass,
         },
     }
+}
+
+fn report_missing_route(address: IpAddr) -> Finding {
+    let family = name_ip_family(address.is_ipv4());
+    warning(
+        format!("no {family} default route: programs on this node can't reach Services from {address}"),
+        "add a default route, even one that leads nowhere",
+    )
 }
 
 /// Describes the fixed addresses and gateways of a network-config.
@@ -140,25 +147,28 @@ fn suggest_address_fix(problem: &NodeAddressError, family: &str) -> String {
         NodeAddressError::Unusable(_) => {
             format!("set node.ip to an {family} address of this machine that other machines reach")
         }
+        NodeAddressError::NoSecondAddress { interface, family } => {
+            format!("give {interface} an {family} address, from the network's router or in network-config")
+        }
     }
 }
 
 pub(super) fn check_network_overlap(context: &CheckContext) -> CheckOutcome {
     let cluster = &context.settings.cluster;
-    let (pods, services) = (cluster.pod_cidr, cluster.service_cidr);
+    let (pods, services) = (cluster.pod_cidrs(), cluster.service_cidrs());
     let mut findings: Vec<Finding> = Vec::new();
-    if pods.overlaps(&services) {
+    for (pods, services) in pods.iter().zip(&services).filter(|(pods, services)| pods.overlaps(services)) {
         let problem = format!("pods ({pods}) and Services ({services}) share addresses");
         findings.push(error(problem, "choose another cluster.pod-cidr or cluster.service-cidr"));
     }
-    let cluster_networks = [("pods", "cluster.pod-cidr", pods), ("Services", "cluster.service-cidr", services)];
+    let mut cluster_networks: Vec<_> = pods.iter().map(|cidr| ("pods", "cluster.pod-cidr", *cidr)).collect();
+    cluster_networks.extend(services.iter().map(|cidr| ("Services", "cluster.service-cidr", *cidr)));
     let fix = |setting: &str| format!("choose another {setting}");
     // flannel's host-gw backend routes traffic for pods of other nodes through the uplink.
     let is_flannel_route = |host: &Cidr| {
         context.facts.belongs_to_cluster
             && context.settings.network.backend == NetworkBackend::HostGw
-            && pods.contains(host.address)
-            && pods.prefix < host.prefix
+            && pods.iter().any(|pods| pods.contains(host.address) && pods.prefix < host.prefix)
     };
     if let Some(network) = context.facts.network.known() {
         for (host, interface) in network.host_networks().into_iter().filter(|(host, _)| !is_flannel_route(host)) {
@@ -268,7 +278,7 @@ pub(super) fn check_mtu(context: &CheckContext) -> CheckOutcome {
         )
         .into();
     }
-    let headers = compute_tunnel_overhead(settings.backend, address.ip.is_ipv4());
+    let headers = compute_tunnel_overhead(settings.backend, address.ip.is_ipv4() && address.second_ip.is_none());
     let pod_mtu = uplink_mtu.saturating_sub(headers);
     if pod_mtu >= MIN_MTU {
         return CheckOutcome::Pass;
@@ -278,7 +288,7 @@ pub(super) fn check_mtu(context: &CheckContext) -> CheckOutcome {
          IPv6 and QUIC need at least {MIN_MTU}"
     );
     let fix = format!("raise the MTU of {interface} to {} or more, or use network.backend host-gw", MIN_MTU + headers);
-    if context.settings.cluster.pod_cidr.address.is_ipv6() {
+    if context.settings.cluster.pod_cidrs().iter().any(|pods| pods.address.is_ipv6()) {
         error(problem, fix).into()
     } else {
         warning(problem, fix).into()

@@ -185,7 +185,8 @@ const CASES: &[(&str, &str, Role, &str, Change)] = &[
         settings.cluster.pod_cidr = cidr("fd00:10:244::/56");
     }),
     ("node-address", "ok", Role::Init, "moved", |facts, _| {
-        facts.pinned = Some(PinnedIdentity { name: "node-a".into(), address: [10, 0, 2, 77].into() });
+        facts.pinned =
+            Some(PinnedIdentity { name: "node-a".into(), address: [10, 0, 2, 77].into(), second_address: None });
     }),
     ("node-address", "warning", Role::Worker, "given, but no route", |facts, settings| {
         settings.node.ip = Some([10, 0, 2, 15].into());

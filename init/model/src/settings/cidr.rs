@@ -49,6 +49,16 @@ impl Cidr {
     }
 }
 
+/// Formats blocks or addresses as settings and the flags of Kubernetes take them.
+pub fn join_with_commas(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Returns `IPv4` or `IPv6`.
+pub fn name_ip_family(is_ipv4: bool) -> &'static str {
+    if is_ipv4 { "IPv4" } else { "IPv6" }
+}
+
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.address, self.prefix)

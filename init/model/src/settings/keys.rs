@@ -11,6 +11,8 @@ pub use table::KEYS;
 pub enum ValueType {
     /// One text.
     Text,
+    /// One text with commas, which may also be written as a list. Unlike a list, it is replaced if the key is repeated.
+    TextOrList,
     /// A list. Commas separate the items on one line.
     List,
     /// A list whose items may contain commas: written as a list, or by repeating the key.

@@ -25,7 +25,7 @@ mod validate;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use cidr::Cidr;
+pub use cidr::{Cidr, join_with_commas, name_ip_family};
 pub use diagnostics::{SettingError, SettingWarning, quote_input};
 pub use inputs::{Fragment, InputValue, Inputs, OsFragment, SourcedValue};
 pub use origin::{Origin, Source};
@@ -153,6 +153,12 @@ pub struct ClusterSettings {
     pub pod_cidr: Cidr,
     /// `cluster.service-cidr`, default 10.96.0.0/16. Its first address is the API server's, its tenth is DNS.
     pub service_cidr: Cidr,
+    /// With dual stack: the second block of `cluster.pod-cidr`, which has the other IP family.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_pod_cidr: Option<Cidr>,
+    /// With dual stack: the second block of `cluster.service-cidr`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_service_cidr: Option<Cidr>,
     /// `cluster.dns-domain`, default `cluster.local`.
     pub dns_domain: String,
 }
@@ -160,7 +166,35 @@ pub struct ClusterSettings {
 impl Default for ClusterSettings {
     fn default() -> Self {
         let network = |second_byte| Cidr { address: IpAddr::from([10, second_byte, 0, 0]), prefix: 16 };
-        ClusterSettings { pod_cidr: network(244), service_cidr: network(96), dns_domain: "cluster.local".to_owned() }
+        ClusterSettings {
+            pod_cidr: network(244),
+            service_cidr: network(96),
+            second_pod_cidr: None,
+            second_service_cidr: None,
+            dns_domain: "cluster.local".to_owned(),
+        }
+    }
+}
+
+impl ClusterSettings {
+    /// Whether pods and Services have addresses of both IP families.
+    pub fn is_dual_stack(&self) -> bool {
+        self.second_pod_cidr.is_some()
+    }
+
+    /// The blocks of `cluster.pod-cidr`, the one of the primary family first.
+    pub fn pod_cidrs(&self) -> Vec<Cidr> {
+        [self.pod_cidr].into_iter().chain(self.second_pod_cidr).collect()
+    }
+
+    /// The blocks of `cluster.service-cidr`, in the same order.
+    pub fn service_cidrs(&self) -> Vec<Cidr> {
+        [self.service_cidr].into_iter().chain(self.second_service_cidr).collect()
+    }
+
+    /// All blocks of pods and Services.
+    pub fn all_cidrs(&self) -> Vec<Cidr> {
+        [self.pod_cidrs(), self.service_cidrs()].concat()
     }
 }
 

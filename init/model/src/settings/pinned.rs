@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
-use crate::settings::{Origin, Settings, Source, ValidatedSettings, keys, quote_input};
+use crate::settings::{Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input};
 use crate::sources::network::is_same_network;
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
@@ -175,6 +175,11 @@ pub fn flatten_settings(settings: &Settings) -> BTreeMap<String, Value> {
     out.remove("revision");
     if let Some(subnet) = out.remove("node.ip-subnet") {
         out.insert("node.ip".to_owned(), subnet);
+    }
+    let cluster = &settings.cluster;
+    for (name, cidrs) in [("pod-cidr", cluster.pod_cidrs()), ("service-cidr", cluster.service_cidrs())] {
+        out.remove(&format!("cluster.second-{name}"));
+        out.insert(format!("cluster.{name}"), join_with_commas(&cidrs).into());
     }
     out
 }

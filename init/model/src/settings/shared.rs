@@ -16,14 +16,16 @@ use crate::newer_data::{ReadError, check_format};
 use crate::settings::pinned::{PinnedSettings, SettingDifference, find_differences};
 use crate::settings::{
     ClusterSettings, Fragment, InputValue, Inputs, KubeProxyMode, NetworkSettings, Origin, Settings, Source,
-    SourcedValue, syntax, validate_inputs,
+    SourcedValue, join_with_commas, syntax, validate_inputs,
 };
 
 /// Longest text that is read, in bytes: the limit of the field that carries it (`docs/internals/enrolment.md`,
 /// `grant`).
 pub const MAX_BYTES: usize = 8192;
-/// The format that this release writes and reads.
+/// The format of a cluster with one IP family.
 const FORMAT: i64 = 1;
+/// The format of a dual-stack cluster. An older machine would ignore the second blocks, and join with one family.
+const DUAL_STACK_FORMAT: i64 = 2;
 /// The uplink's MTU. Uplinks differ, so a machine that sets its own MTU keeps it.
 const MTU_KEY: &str = "network.mtu";
 /// The keys of [`SharedSettings`].
@@ -69,7 +71,7 @@ struct ProxySection {
 /// Renders the shared part of `settings` as TOML.
 pub fn render_toml(settings: &Settings) -> String {
     let document = Document {
-        format: FORMAT,
+        format: if settings.cluster.is_dual_stack() { DUAL_STACK_FORMAT } else { FORMAT },
         addons: settings.addons.clone(),
         cluster: settings.cluster.clone(),
         network: settings.network.clone(),
@@ -94,10 +96,13 @@ pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
     let table: toml::Table = toml::from_str(text).map_err(unreadable)?;
     // The format comes first, because another one may have other keys.
     let format = table.get("format").and_then(|format| format.as_integer()?.try_into().ok());
-    check_format(object, format.unwrap_or_default(), FORMAT as u32)?;
+    check_format(object, format.unwrap_or_default(), DUAL_STACK_FORMAT as u32)?;
     match table.get("format") {
-        Some(toml::Value::Integer(FORMAT)) => {}
-        Some(other) => return Err(format!("the cluster's settings have format {other}; this release reads {FORMAT}")),
+        Some(toml::Value::Integer(FORMAT | DUAL_STACK_FORMAT)) => {}
+        Some(other) => {
+            let known = format!("{FORMAT} and {DUAL_STACK_FORMAT}");
+            return Err(format!("the cluster's settings have format {other}; this release reads {known}"));
+        }
         None => return Err("the cluster's settings do not say their format".to_owned()),
     }
     let Document { addons, cluster, network, proxy, .. } = table.try_into().map_err(unreadable)?;
@@ -111,8 +116,8 @@ pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
 /// settings of a machine.
 fn build_inputs(cluster: &ClusterSettings, network: &NetworkSettings) -> Inputs {
     let mut values = vec![
-        ("cluster.pod-cidr", cluster.pod_cidr.to_string()),
-        ("cluster.service-cidr", cluster.service_cidr.to_string()),
+        ("cluster.pod-cidr", join_with_commas(&cluster.pod_cidrs())),
+        ("cluster.service-cidr", join_with_commas(&cluster.service_cidrs())),
         ("cluster.dns-domain", cluster.dns_domain.clone()),
     ];
     values.extend(network.mtu.map(|mtu| (MTU_KEY, mtu.to_string())));
@@ -165,6 +170,33 @@ mod tests {
         insta::assert_snapshot!(render_toml(&Settings::default()));
     }
 
+    /// What dual-stack clusters send, and have in their backups. This sample never changes.
+    const DUAL_STACK_SAMPLE: &str = r#"format = 2
+addons = ["coredns"]
+
+[cluster]
+pod-cidr = "10.244.0.0/16"
+service-cidr = "10.96.0.0/16"
+second-pod-cidr = "fd00:10:244::/56"
+second-service-cidr = "fd00:10:96::/112"
+dns-domain = "cluster.local"
+
+[network]
+backend = "vxlan"
+
+[proxy]
+mode = "nftables"
+"#;
+
+    #[test]
+    fn dual_stack_has_a_format_that_older_machines_refuse() {
+        let settings = crate::kubernetes::sample::dual_stack_settings();
+        assert_eq!(render_toml(&settings), DUAL_STACK_SAMPLE);
+        assert_eq!(parse_valid(DUAL_STACK_SAMPLE).cluster, settings.cluster);
+        let reason = parse_toml(&DUAL_STACK_SAMPLE.replace("second-service-cidr", "other")).unwrap_err();
+        assert!(reason.contains("the same IP families"), "{reason}");
+    }
+
     #[test]
     fn longest_settings_fit_into_a_grant() {
         let mut settings = Settings::default();
@@ -195,7 +227,7 @@ mod tests {
         let cases = [
             (String::new(), "do not say their format"),
             ("format = 0".to_owned(), "have format 0; this release reads 1"),
-            ("format = 2".to_owned(), "newer kubeboot: this one does not know format 2"),
+            ("format = 3".to_owned(), "newer kubeboot: this one does not know format 3"),
             ("format = 1".to_owned(), "missing field"),
             ("format = [".to_owned(), "as TOML"),
             (good.replace("10.244.0.0/16", "10.96.0.0/16"), "does not overlap"),

@@ -1,5 +1,6 @@
 //! Turns merged inputs into settings: validates every value and collects every error.
 
+mod cluster;
 mod programs;
 
 use std::collections::BTreeMap;
@@ -15,8 +16,8 @@ use crate::settings::keys::{self, SettingKey, ValueType};
 use crate::settings::platform::{MetadataAccess, MetadataServiceMode};
 use crate::settings::redaction::{contains_private_key, contains_token};
 use crate::settings::{
-    Cidr, ClusterSettings, EgressSettings, Inputs, KubeProxyMode, NetworkBackend, NetworkSettings, NodeSettings,
-    Origin, OsFragment, OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, syntax,
+    Cidr, EgressSettings, Inputs, KubeProxyMode, NetworkBackend, NetworkSettings, NodeSettings, Origin, OsFragment,
+    OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, syntax,
 };
 use crate::token::{Token, TokenKind};
 use crate::upgrade::source::VolumeFile;
@@ -403,33 +404,6 @@ impl Validator {
         value
     }
 
-    /// Parses an address block whose prefix length Kubernetes can work with. `ipv4` and `ipv6` are the shortest and the
-    /// longest prefix of each family.
-    fn parse_cidr(&mut self, key: &'static str, default: Cidr, ipv4: (u8, u8), ipv6: (u8, u8)) -> Cidr {
-        let Some(text) = self.single_text(key) else { return default };
-        let cidr = match text.parse::<Cidr>() {
-            Ok(cidr) => cidr,
-            Err(expected) => {
-                self.add_error(key, &text, &expected);
-                return default;
-            }
-        };
-        let (shortest, longest) = if cidr.address.is_ipv4() { ipv4 } else { ipv6 };
-        if !(shortest..=longest).contains(&cidr.prefix) {
-            self.add_error(key, &text, &format!("a prefix length from /{shortest} to /{longest}"));
-        }
-        cidr
-    }
-
-    fn parse_cluster(&mut self) -> ClusterSettings {
-        let default = ClusterSettings::default();
-        ClusterSettings {
-            pod_cidr: self.parse_cidr("cluster.pod-cidr", default.pod_cidr, (8, 24), (48, 64)),
-            service_cidr: self.parse_cidr("cluster.service-cidr", default.service_cidr, (12, 28), (108, 124)),
-            dns_domain: self.parse_text("cluster.dns-domain", syntax::is_dns_name).unwrap_or(default.dns_domain),
-        }
-    }
-
     fn parse_node(&mut self) -> NodeSettings {
         let is_usable = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast();
         let is_label = |name: &str, value: &str| syntax::is_label_key(name) && syntax::is_label_value(value);
@@ -486,20 +460,8 @@ impl Validator {
                 "one only beside role=init, and without a token: the backup has the cluster's keys",
             );
         }
+        self.check_cluster_cidrs(&settings.cluster);
         let (pods, services) = (settings.cluster.pod_cidr, settings.cluster.service_cidr);
-        // The error names the key that was given, because that is the one to correct.
-        let [pods_entry, services_entry] = [("cluster.pod-cidr", pods), ("cluster.service-cidr", services)];
-        let [(key, cidr), (other_key, other)] = match self.values.contains_key("cluster.service-cidr") {
-            true => [services_entry, pods_entry],
-            false => [pods_entry, services_entry],
-        };
-        if pods.address.is_ipv4() != services.address.is_ipv4() {
-            let expected = format!("addresses of the same family as {other_key}, which is {other}");
-            self.add_error(key, &cidr.to_string(), &expected);
-        } else if pods.overlaps(&services) {
-            let expected = format!("a block that does not overlap {other_key}, which is {other}");
-            self.add_error(key, &cidr.to_string(), &expected);
-        }
         let address = settings.node.ip.map(|ip| ("an address", ip.to_string(), ip, u8::MAX));
         let subnet = settings.node.ip_subnet.map(|it| ("a subnet", it.to_string(), it.address, it.prefix));
         if let Some((kind, text, ip, prefix)) = address.or(subnet) {
@@ -508,7 +470,7 @@ impl Validator {
                 self.add_error("node.ip", &text, &expected);
             }
             // A subnet that is wider than a block also has addresses outside it.
-            for (name, block) in [pods_entry, services_entry] {
+            for (name, block) in [("cluster.pod-cidr", pods), ("cluster.service-cidr", services)] {
                 if block.contains(ip) && prefix >= block.prefix {
                     self.add_error("node.ip", &text, &format!("{kind} outside {name}, which is {block}"));
                 }

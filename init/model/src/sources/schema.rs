@@ -96,7 +96,7 @@ fn read_field(fragment: &mut Fragment, key: &'static SettingKey, field: &str, no
 /// Reads a setting's value. An empty value counts as not given, because tools write an unset variable like that.
 fn read_key(fragment: &mut Fragment, key: &'static SettingKey, node: &DocumentNode) {
     if node.value == DocumentValue::Null
-        || matches!(key.value_type, ValueType::Text | ValueType::Document(_))
+        || matches!(key.value_type, ValueType::Text | ValueType::TextOrList | ValueType::Document(_))
             && node.as_text().is_some_and(|text| text.trim().is_empty())
     {
         return;
@@ -127,7 +127,13 @@ fn parse_value(value_type: ValueType, node: &DocumentNode) -> Result<InputValue,
     let invalid = |node: &DocumentNode| InvalidValue { line: node.line, actual: node.kind().to_owned() };
     let text = |node: &DocumentNode| node.as_text().map(str::to_owned).ok_or_else(|| invalid(node));
     match (value_type, &node.value) {
-        (ValueType::Text, DocumentValue::Text(text)) => Ok(InputValue::Text(Zeroizing::new(text.trim().to_owned()))),
+        (ValueType::Text | ValueType::TextOrList, DocumentValue::Text(text)) => {
+            Ok(InputValue::Text(Zeroizing::new(text.trim().to_owned())))
+        }
+        (ValueType::TextOrList, DocumentValue::List(items)) => {
+            let texts: Vec<String> = items.iter().map(text).collect::<Result<_, _>>()?;
+            Ok(InputValue::Text(Zeroizing::new(texts.join(","))))
+        }
         (ValueType::List, DocumentValue::Text(text)) => Ok(InputValue::List(split_commas(text))),
         (ValueType::Lines, DocumentValue::Text(text)) if text.trim().is_empty() => Ok(InputValue::List(Vec::new())),
         (ValueType::Lines, DocumentValue::Text(text)) => Ok(InputValue::List(vec![text.trim().to_owned()])),

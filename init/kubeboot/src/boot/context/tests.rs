@@ -98,7 +98,7 @@ fn boot_admins_apply_despite_a_damaged_source() {
 fn waiting_node_says_what_it_waits_for_and_the_fix() {
     let (mut facts, mut settings) = (sample::facts(), sample::settings());
     (facts.belongs_to_cluster, settings.node.ip) = (true, Some([10, 0, 2, 99].into()));
-    facts.pinned = Some(PinnedIdentity { name: "one".into(), address: [10, 0, 2, 99].into() });
+    facts.pinned = Some(PinnedIdentity { name: "one".into(), address: [10, 0, 2, 99].into(), second_address: None });
     let timeout = TimeoutError {
         condition: "the node's address".into(),
         waited: REMINDER_INTERVAL,

@@ -94,7 +94,7 @@ fn real_api_server_enforces_policies_and_roles() {
     let admin_client = fixture::create_admin_client(&root);
     fixture::wait_for_api(&admin_client, folder.path());
     apply_addons(&admin_client, &addons::build_addons(&founder.settings, &addons::AddOnInputs::default())).unwrap();
-    ensure_policies(&admin_client).unwrap();
+    ensure_policies(&admin_client, &Default::default()).unwrap();
     let cluster = TestCluster { root, admin_client };
     check_node_cannot_redirect_pod_traffic(&cluster);
     check_namespace_role_gives_no_node_access(&cluster);

@@ -21,7 +21,12 @@ use crate::server::tests::real;
 /// Returns a node with this name. The last digit of the name determines its address.
 pub(crate) fn build_node(name: &str) -> NodeIdentity {
     let number = name.bytes().last().unwrap() - b'0';
-    NodeIdentity { name: name.into(), address: [192, 0, 2, 20 + number].into(), machine_id: "m".into() }
+    NodeIdentity {
+        name: name.into(),
+        address: [192, 0, 2, 20 + number].into(),
+        second_address: None,
+        machine_id: "m".into(),
+    }
 }
 
 fn create_client(

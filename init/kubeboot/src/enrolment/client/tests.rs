@@ -65,7 +65,12 @@ fn create_machine() -> (tempfile::TempDir, SystemRoot) {
 }
 
 fn create_client(root: &SystemRoot, credential: Credential, servers: Vec<ServerAddress>) -> EnrolmentClient {
-    let node = NodeIdentity { name: "w-1".into(), address: [192, 0, 2, 21].into(), machine_id: "m".into() };
+    let node = NodeIdentity {
+        name: "w-1".into(),
+        address: [192, 0, 2, 21].into(),
+        second_address: None,
+        machine_id: "m".into(),
+    };
     let settings = Settings { role: Some(Role::Worker), ..Settings::default() };
     let pinned_settings = PinnedSettings { format: 1, settings, origins: Default::default() };
     let client =

@@ -70,7 +70,7 @@ mod tests {
         for policy in [
             removed_nodes::build_policy(&["kubeboot:node:00".to_owned()]),
             certificate_requests::build_policy(),
-            node_networks::build_policy(),
+            node_networks::build_policy(&Default::default()),
         ] {
             let mut existing = policy.clone();
             existing["spec"]["matchConstraints"]["matchPolicy"] = json!("Equivalent");
@@ -82,7 +82,7 @@ mod tests {
             ignored["spec"]["failurePolicy"] = json!("Ignore");
             assert!(!is_same_policy(&ignored, &policy));
         }
-        let policy = node_networks::build_policy();
+        let policy = node_networks::build_policy(&Default::default());
         let mut other = policy.clone();
         other["spec"]["variables"][0]["expression"] = json!("[]");
         assert!(!is_same_policy(&other, &policy));

@@ -7,12 +7,13 @@
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::admission;
+use crate::settings::ClusterSettings;
 
 /// Name of the policy and its binding.
 pub const NAME: &str = "kubeboot-node-networks";
 
 /// Returns the ValidatingAdmissionPolicy.
-pub fn build_policy() -> Value {
+pub fn build_policy(cluster: &ClusterSettings) -> Value {
     let annotation = |object: &str, name: &str| {
         format!(
             "has({object}.metadata.annotations) ? {object}.metadata.annotations[?'flannel.alpha.coreos.com/{name}'].orValue('') : ''"
@@ -38,9 +39,7 @@ pub fn build_policy() -> Value {
             build_variable("oldBackendType", &if_updated(annotation("oldObject", "backend-type"))),
             build_variable("backendData", &annotation("object", "backend-data")),
             build_variable("oldBackendData", &if_updated(annotation("oldObject", "backend-data"))),
-            // Same as `deriveVTEPMAC` in flanneld: 02:6b and the four bytes of the CIDR's address.
-            build_variable("vtepMAC", "variables.podCIDRs.size() != 1 ? '' : '02:6b:' + variables.podCIDRs[0].split('/')[0].split('.')\
-                             .map(part, (int(part) < 16 ? '0' : '') + '%x'.format([int(part)])).join(':')"),
+            build_variable("vtepMAC", &build_vtep_expression(cluster)),
         ],
         "validations": [
             {
@@ -61,6 +60,17 @@ pub fn build_policy() -> Value {
     admission::build_policy(NAME, spec)
 }
 
+/// Returns the CEL expression for the MAC address that `deriveVTEPMAC` in flanneld computes: 02:6b and the four bytes of
+/// the address of the node's IPv4 block.
+fn build_vtep_expression(cluster: &ClusterSettings) -> String {
+    let pods = cluster.pod_cidrs();
+    let (count, index) = (pods.len(), pods.iter().position(|pods| pods.address.is_ipv4()).unwrap_or_default());
+    format!(
+        "variables.podCIDRs.size() != {count} ? '' : '02:6b:' + variables.podCIDRs[{index}].split('/')[0].split('.')\
+         .map(part, (int(part) < 16 ? '0' : '') + '%x'.format([int(part)])).join(':')"
+    )
+}
+
 /// Returns a CEL variable of the policy.
 fn build_variable(name: &str, expression: &str) -> Value {
     json!({"name": name, "expression": expression})
@@ -73,7 +83,15 @@ mod tests {
 
     #[test]
     fn policy_and_binding_match_snapshot() {
-        let documents = [build_policy(), admission::build_binding(NAME)];
+        let documents = [build_policy(&ClusterSettings::default()), admission::build_binding(NAME)];
         insta::assert_snapshot!(documents.each_ref().map(yaml::to_string).join("---\n"));
+    }
+
+    #[test]
+    fn vtep_follows_the_ipv4_block_in_either_position() {
+        let mut cluster = crate::kubernetes::sample::dual_stack_settings().cluster;
+        assert!(build_vtep_expression(&cluster).contains("!= 2 ? '' : '02:6b:' + variables.podCIDRs[0]"));
+        cluster.pod_cidr = cluster.second_pod_cidr.replace(cluster.pod_cidr).unwrap();
+        assert!(build_vtep_expression(&cluster).contains("!= 2 ? '' : '02:6b:' + variables.podCIDRs[1]"));
     }
 }

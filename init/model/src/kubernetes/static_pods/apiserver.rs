@@ -8,7 +8,7 @@ use crate::kubernetes::containerd::build_proxy_variables;
 use crate::kubernetes::static_pods::{CIPHER_SUITES, Mount, Probes, StaticPod};
 use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, encryption, format_endpoint, policies};
 use crate::no_proxy::list_node_networks;
-use crate::settings::url_has_credentials;
+use crate::settings::{join_with_commas, url_has_credentials};
 
 pub(super) const NAME: &str = "kube-apiserver";
 
@@ -104,7 +104,7 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("service-account-issuer", format!("https://kubernetes.default.svc.{}", context.settings.cluster.dns_domain)),
         ("service-account-key-file", pki("sa.pub")),
         ("service-account-signing-key-file", pki("sa.key")),
-        ("service-cluster-ip-range", context.settings.cluster.service_cidr.to_string()),
+        ("service-cluster-ip-range", join_with_commas(&context.settings.cluster.service_cidrs())),
         ("tls-cert-file", pki("apiserver.crt")),
         ("tls-private-key-file", pki("apiserver.key")),
     ]

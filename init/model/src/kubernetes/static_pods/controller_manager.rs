@@ -5,6 +5,7 @@ use crate::certificates::DAY;
 use crate::kubernetes::RenderContext;
 use crate::kubernetes::kubelet::VOLUME_PLUGIN_DIR;
 use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_leader_election_flags};
+use crate::settings::join_with_commas;
 
 pub(super) const NAME: &str = "kube-controller-manager";
 pub(super) const PORT: u16 = 10257;
@@ -58,7 +59,7 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("bind-address", "127.0.0.1".to_owned()),
         ("client-ca-file", pki("ca.crt")),
         // The settings accept only pod CIDRs that fit the default for --node-cidr-mask-size.
-        ("cluster-cidr", cluster.pod_cidr.to_string()),
+        ("cluster-cidr", join_with_commas(&cluster.pod_cidrs())),
         ("cluster-name", "kubernetes".to_owned()),
         // This CA signs only the certificates of users. kubeboot issues those of nodes. Without a CA for kubelet
         // certificates nobody can have one signed here, even with an approval.
@@ -81,7 +82,7 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("requestheader-client-ca-file", pki("front-proxy-ca.crt")),
         ("root-ca-file", pki("ca.crt")),
         ("service-account-private-key-file", pki("sa.key")),
-        ("service-cluster-ip-range", cluster.service_cidr.to_string()),
+        ("service-cluster-ip-range", join_with_commas(&cluster.service_cidrs())),
         ("terminated-pod-gc-threshold", "1000".to_owned()),
         ("use-service-account-credentials", "true".to_owned()),
     ]

@@ -122,22 +122,24 @@ pub const KEYS: &[SettingKey] = &[
     },
     SettingKey {
         name: "cluster.pod-cidr",
-        value_type: ValueType::Text,
+        value_type: ValueType::TextOrList,
         scope: Scope::Cluster,
         effect: SPLITS_NETWORK,
-        expected: "an address block such as 10.244.0.0/16",
+        expected: "an address block such as 10.244.0.0/16, or one of each IP family: 10.244.0.0/16,fd00:10:244::/56",
         default: "10.244.0.0/16",
-        doc: "The pods' addresses. Each node gets a /24 (IPv6: /64) of it.",
+        doc: "The pods' addresses. Each node gets a /24 (IPv6: /64) of it. Two blocks make a \
+              [dual-stack cluster](install.md#dual-stack), whose primary family is that of the first.",
         example: "10.244.0.0/16",
     },
     SettingKey {
         name: "cluster.service-cidr",
-        value_type: ValueType::Text,
+        value_type: ValueType::TextOrList,
         scope: Scope::Cluster,
         effect: SPLITS_NETWORK,
-        expected: "an address block such as 10.96.0.0/16",
+        expected: "an address block such as 10.96.0.0/16, or one of each IP family: 10.96.0.0/16,fd00:10:96::/112",
         default: "10.96.0.0/16",
-        doc: "The Services' addresses. The first is the API server's, the tenth the cluster's DNS.",
+        doc: "The Services' addresses. The first is the API server's, the tenth the cluster's DNS. The blocks have \
+              the same IP families as those of `cluster.pod-cidr`, in the same order.",
         example: "10.96.0.0/16",
     },
     SettingKey {
