@@ -130,10 +130,10 @@ impl Participant {
         let object = self.memory.object.take().map_or_else(|| store::read_object(&api), Ok)?;
         // A full disk must not keep the node from its report.
         let adopted = keys::adopt_keys(&self.root, &object.state);
+        // The node's own trial needs the permissions. An error must not keep a release from its rollout.
+        let followed = if self.this_node.is_control_plane() { self.follow_settings(&api, &object) } else { Ok(()) };
         let is_busy = self.follow_lease(&api, &object.state)?;
         let (start, controls) = (clock::monotonic(), self.this_node.is_control_plane() && !is_busy);
-        // Settings must not keep a release from its rollout.
-        let followed = if controls { self.follow_settings(&api, &object) } else { Ok(()) };
         let listed = if controls && object.state.has_any_rollout() { self.memory.leases.advance(&api)? } else { 0 };
         if controls {
             keys::publish_keys(&self.root, &api, &object.state)?;

@@ -56,9 +56,9 @@ pub(super) fn fetch_overlay(root: &SystemRoot, reporter: &mut BootReporter, name
         if overlay.digest.is_none() || revision.format > format::FORMAT {
             return Ok(false);
         }
-        // A Secret for nodes with a label comes with a lease. Another digest makes the node due for one.
+        // A Secret for nodes with a label comes only with a lease.
         if requests::resolve_secrets(&api, &mut overlay).is_err() {
-            overlay.digest = Some(model::release::manifest::Digest([0; 32]));
+            overlay.digest = Some(Overlay::UNKNOWN);
         }
         revision::write_volatile_json(root, paths::REVISION_REQUEST, &build_request(overlay)).map(|()| true)
     };

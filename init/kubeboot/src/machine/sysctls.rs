@@ -12,14 +12,25 @@ use crate::sys::root::SystemRoot;
 
 const REPLACED_VALUES: &str = "/run/kubeboot/replaced-sysctls.json";
 
+/// What the kernel printed for each `name=value` that it accepted. It has a form of its own for some values.
+const ACCEPTED_VALUES: &str = "/run/kubeboot/accepted-sysctls.json";
+
+fn read_values(root: &SystemRoot, path: &str) -> BTreeMap<String, String> {
+    serde_json::from_slice(&std::fs::read(root.path(path)).unwrap_or_default()).unwrap_or_default()
+}
+
+fn save_values(root: &SystemRoot, path: &str, values: &BTreeMap<String, String>) -> Result<(), String> {
+    let text = serde_json::to_vec(values).map_err(io::Error::from);
+    text.and_then(|text| files::write_volatile(&root.path(path), &text, 0o600)).map_err(|it| format!("{path}: {it}"))
+}
+
 fn locate_sysctl(root: &SystemRoot, name: &str) -> PathBuf {
     root.path("/proc/sys").join(parse_sysctls(name).next().unwrap_or_default().0)
 }
 
 /// Sets these values, and puts back those that an earlier call has set. Returns a message for each that fails.
 pub fn apply_sysctls(root: &SystemRoot, wanted: &BTreeMap<String, String>) -> Vec<String> {
-    let record = std::fs::read(root.path(REPLACED_VALUES)).unwrap_or_default();
-    let mut replaced: BTreeMap<String, String> = serde_json::from_slice(&record).unwrap_or_default();
+    let mut replaced = read_values(root, REPLACED_VALUES);
     if wanted.is_empty() && replaced.is_empty() {
         return Vec::new();
     }
@@ -35,18 +46,27 @@ pub fn apply_sysctls(root: &SystemRoot, wanted: &BTreeMap<String, String>) -> Ve
             replaced.entry(name.clone()).or_insert(value);
         }
     }
-    let text = serde_json::to_vec(&replaced).map_err(io::Error::from);
-    match text.and_then(|text| files::write_volatile(&root.path(REPLACED_VALUES), &text, 0o600)) {
-        Ok(()) => errors.extend(wanted.iter().filter_map(write)),
-        Err(error) => errors.push(format!("{REPLACED_VALUES}: {error}")),
+    if let Err(error) = save_values(root, REPLACED_VALUES, &replaced) {
+        return vec![error];
     }
+    let mut accepted = BTreeMap::new();
+    for (name, value) in wanted {
+        match write((name, value)) {
+            Some(error) => errors.push(error),
+            None => accepted
+                .extend(std::fs::read_to_string(locate_sysctl(root, name)).map(|it| (format!("{name}={value}"), it))),
+        }
+    }
+    errors.extend(save_values(root, ACCEPTED_VALUES, &accepted).err());
     errors
 }
 
 /// Compares a value with what the kernel reports.
 pub fn check_sysctl(root: &SystemRoot, name: &str, value: &str) -> Result<String, String> {
     match std::fs::read_to_string(locate_sysctl(root, name)) {
-        Ok(actual) if actual.split_whitespace().eq(value.split_whitespace()) => Ok(value.to_owned()),
+        Ok(actual) if read_values(root, ACCEPTED_VALUES).get(&format!("{name}={value}")) == Some(&actual) => {
+            Ok(value.to_owned())
+        }
         Ok(actual) => Err(format!("the kernel has {}, not {value}", actual.trim())),
         Err(error) => Err(format!("the kernel has no such setting: {error}")),
     }

@@ -39,10 +39,10 @@ pub fn write_volatile_json(root: &SystemRoot, path: &str, value: &impl Serialize
 
 /// Returns the settings without the cluster's, and keeps them for the rest of this boot.
 pub fn keep_own_settings(root: &SystemRoot, in_effect: &Settings) -> Result<Settings, HostError> {
-    match in_effect.revision {
-        Some(_) => read_json(root, paths::OWN_SETTINGS),
-        None => write_volatile_json(root, paths::OWN_SETTINGS, in_effect).map(|()| in_effect.clone()),
+    if in_effect.revision.is_some() || files::exists(&root.path(paths::OWN_SETTINGS)) {
+        return read_json(root, paths::OWN_SETTINGS);
     }
+    write_volatile_json(root, paths::OWN_SETTINGS, in_effect).map(|()| in_effect.clone())
 }
 
 /// Saves the settings for the node's other programs, which can't read every source. The log level is in a file of its

@@ -10,12 +10,11 @@ use std::time::Duration;
 use model::cluster_upgrade::limit_text;
 use model::cluster_upgrade::report::StepProgress;
 use model::exit::Exit;
-use model::kubernetes::kubelet::find_pod_limit;
 use model::paths;
 use model::settings::Settings;
 use model::settings::revision::Overlay;
 use model::settings::revision::effects::{hold_back_for_boot, needs_trial};
-use model::settings::revision::record::{Attempt, ChangeKind, ChangeRequest};
+use model::settings::revision::record::{ChangeKind, ChangeRequest};
 use model::timeline::StepOutcome;
 use model::upgrade::checks::count_pods;
 use model::upgrade::trial::TrialOutcome;
@@ -30,6 +29,7 @@ use crate::release::staging::lock_maintenance;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, wait};
+use crate::upgrade::observer::find_pod_limit;
 use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::settings::checks::check_servers;
 use crate::upgrade::supervisor_channel::read_release_status;
@@ -116,6 +116,7 @@ impl<'a> Change<'a> {
         revision::update_record(self.root, |record| {
             record.commit(self.request.overlay.clone(), pending);
             record.conclude(StepProgress::Done);
+            record.rejected.clear();
         })?;
         report_step(self.root, &format!("settings: committed: {reason}{waiting}"), StepOutcome::Done, Duration::ZERO);
         Ok(())
@@ -135,6 +136,7 @@ impl<'a> Change<'a> {
         if restarts.contains("etcd") {
             etcd::hand_over_leadership(self.root, &self.this_node);
         }
+        self.announce("rendering the files, and restarting their readers");
         report_step(self.root, "settings: the trial begins", StepOutcome::Done, Duration::ZERO);
         let start = clock::monotonic();
         let tried = switch::switch_settings(self.root, &self.this_node, (running, wanted), false).and_then(|()| {
@@ -155,7 +157,7 @@ impl<'a> Change<'a> {
     fn await_turn(&self, restarts: &BTreeSet<&str>) -> Result<impl Sized, HostError> {
         // A control plane that is down takes nothing from the others.
         let stops_api = (restarts.contains("etcd") || restarts.contains("kube-apiserver"))
-            && matches!(self.this_node.api_client(self.root)?.get_text("/readyz"), Ok((200, _)));
+            && switch::is_api_ready(self.root, &self.this_node);
         let take_turn = || {
             if !read_release_status(self.root)?.is_settled() {
                 return Err(HostError::unexpected("the machine is being upgraded"));
@@ -171,9 +173,10 @@ impl<'a> Change<'a> {
     /// Refuses what would do harm before a trial could see it.
     fn check_beforehand(&self, wanted: &Settings) -> Result<(), HostError> {
         let running = &self.this_node.settings;
-        let (pods, limit) = (count_pods(&list_release_processes(self.root)), find_pod_limit(wanted));
-        if limit < find_pod_limit(running) && limit < pods + 2 {
-            let reason = format!("maxPods {limit} has no room for the node's {pods} pods and the 2 of a trial");
+        let [before, limit] = [running, wanted].map(find_pod_limit);
+        let pods = count_pods(&list_release_processes(self.root));
+        if limit < before && limit < pods + 2 {
+            let reason = format!("a limit of {limit} pods has no room for the node's {pods} pods and the 2 of a trial");
             return Err(HostError::unexpected(reason).context("nothing was changed"));
         }
         if (&wanted.registry, &wanted.egress) == (&running.registry, &running.egress) {
@@ -203,7 +206,7 @@ impl<'a> Change<'a> {
     fn judge_boot(&self) -> Result<(), HostError> {
         let _lock = lock_maintenance(self.root).ok();
         let record = revision::read_record(self.root)?;
-        let baseline = Baseline::of_new_node(&self.this_node);
+        let baseline = Baseline::of_booted_node(&self.this_node, record.pending.is_some());
         let reason = match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
             TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
             // No value that waits for a boot disturbs the surroundings, so the next boot tries again.
@@ -214,7 +217,7 @@ impl<'a> Change<'a> {
         let (settings, pending) = self.build_settings(&fallback)?;
         let stored = revision::update_record(self.root, |record| {
             (record.overlay, record.pending) = (fallback, None);
-            record.conclude(StepProgress::Failed(limit_text(&reason)));
+            record.reject(self.request.overlay.digest, &limit_text(&reason));
         });
         match stored.is_err() || pending.is_empty() {
             true => self.go_back(&self.this_node.settings, &settings)?,
@@ -226,8 +229,7 @@ impl<'a> Change<'a> {
     /// The record comes first, so that a boot ends the return if nothing else does.
     fn return_for_admin(&self, wanted: &Settings, pending: Vec<String>) -> Result<(), HostError> {
         revision::update_record(self.root, |record| {
-            let outcome = Some(StepProgress::Failed("an admin has taken this revision back on the machine".to_owned()));
-            record.attempt = Some(Attempt { lease: None, digest: record.overlay.digest, outcome });
+            record.reject(record.overlay.digest, "an admin has taken the revision back on this machine");
             record.commit(self.request.overlay.clone(), pending);
             record.previous = Overlay::default();
         })?;

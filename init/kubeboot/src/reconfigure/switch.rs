@@ -59,7 +59,7 @@ pub(super) fn switch_settings(
     sysctls::apply_sysctls(root, &to.programs.sysctls).iter().for_each(|problem| warn!("{problem}"));
     // A kubelet replaces a static pod by itself, but only if it has reached an API server since its start.
     let pods: Vec<&str> = POD_NAMES.into_iter().filter(|name| restarts.contains(name)).collect();
-    let stops_pods = !pods.is_empty() && (is_return || restarts.contains("kubelet"));
+    let stops_pods = !pods.is_empty() && (is_return || restarts.contains("kubelet") || !is_api_ready(root, this_node));
     if stops_pods {
         restarts.insert("kubelet");
         systemd::stop_units(&["kubelet"], RESTART_TIMEOUT)?;
@@ -77,6 +77,10 @@ pub(super) fn switch_settings(
         renewal::renew_node_files(root, &changed)?;
     }
     written
+}
+
+pub(super) fn is_api_ready(root: &SystemRoot, this_node: &ThisNode) -> bool {
+    matches!(this_node.api_client(root).and_then(|api| api.get_text("/readyz")), Ok((200, _)))
 }
 
 fn write_files(root: &SystemRoot, this_node: &ThisNode, from: &Settings) -> Result<(), HostError> {

@@ -35,6 +35,8 @@ pub(super) struct Baseline {
     /// The programs that must start again, and the processes from before.
     restarts: Vec<&'static str>,
     processes: Vec<ReleaseProcess>,
+    /// Whether all other settings have had their trial here. An issuer that is down then says nothing about these.
+    is_only_about_kubelet: bool,
 }
 
 impl Baseline {
@@ -53,15 +55,21 @@ impl Baseline {
         ineffective.retain(|result| !result.pass);
         let mut programs = list_programs(&observer.this_node.expected_state(String::new()));
         programs.retain(|program| restarts.contains(program));
-        Ok(Baseline { passing, ineffective, restarts: programs, processes: list_release_processes(root) })
+        Ok(Baseline {
+            passing,
+            ineffective,
+            restarts: programs,
+            processes: list_release_processes(root),
+            is_only_about_kubelet: false,
+        })
     }
 
     /// What must work on any node that has just booted. It is Ready only with a network plugin.
-    pub(super) fn of_new_node(this_node: &ThisNode) -> Self {
+    pub(super) fn of_booted_node(this_node: &ThisNode, is_only_about_kubelet: bool) -> Self {
         let expected = this_node.expected_state(String::new());
         let programs = list_programs(&expected).into_iter().map(|program| format!("program/{program}"));
         let checks = ["api"].into_iter().chain(expected.has_flannel.then_some("kubelet")).map(str::to_owned);
-        Baseline { passing: programs.chain(checks).collect(), ..Baseline::default() }
+        Baseline { passing: programs.chain(checks).collect(), is_only_about_kubelet, ..Baseline::default() }
     }
 
     fn observe_node(&self, root: &SystemRoot, observer: &mut TrialObserver) -> Observation {
@@ -94,6 +102,7 @@ impl Baseline {
             if is_healthy {
                 seen.failures = check_effects(root, &observer.this_node);
                 seen.failures.retain(|result| !result.pass && !self.ineffective.contains(result));
+                seen.failures.retain(|result| !self.is_only_about_kubelet || result.check == "kubelet.config");
             }
             let (now, problem) = (clock::monotonic() - start, seen.describe_problem());
             ineffective_since = (is_healthy && !seen.failures.is_empty()).then(|| ineffective_since.unwrap_or(now));

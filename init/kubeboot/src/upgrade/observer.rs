@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::health::{self, HealthCheckResult};
-use model::kubernetes::kubelet::find_pod_limit;
+use model::kubernetes::kubelet;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::paths;
 use model::upgrade::checks::{ReleaseProcess, check_program, check_workloads, count_pods};
@@ -183,6 +183,11 @@ impl TrialObserver {
     fn count_new_restarts(&mut self, key: String, restarts: u32) -> u32 {
         self.restarts.insert(key, restarts).map_or(0, |before| restarts.saturating_sub(before))
     }
+}
+
+/// Returns how many pods this machine's kubelet admits.
+pub fn find_pod_limit(settings: &model::settings::Settings) -> usize {
+    kubelet::compute_pod_limit(settings, std::thread::available_parallelism().map_or(1, usize::from))
 }
 
 /// Lists the log folders of the containers that run a program of the release.

@@ -9,7 +9,7 @@ use crate::etcd::EtcdRequest;
 use crate::preflight::format_size;
 
 /// etcd's default. No quota is lower, because a database that has grown under the default would not fit.
-const MIN_QUOTA: u64 = 2 << 30;
+pub const MIN_QUOTA: u64 = 2 << 30;
 /// A new member copies this much over 100 Mbit/s within [`LEARNER_TIMEOUT`](crate::etcd::LEARNER_TIMEOUT).
 const MAX_QUOTA: u64 = 6 << 30;
 

@@ -9,6 +9,7 @@ use crate::kubernetes::static_pods::CIPHER_SUITES;
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, select_dns_address, yaml};
 use crate::node_removal::SHUTDOWN_GRACE_SECONDS;
 use crate::paths;
+use crate::settings::programs::Document;
 use crate::settings::{Settings, join_with_commas};
 
 /// Directory for FlexVolume plugins. The default directory is on the read-only root file system.
@@ -37,15 +38,27 @@ pub fn reserves_memory(config: &str) -> bool {
 }
 
 /// Returns how many pods the kubelet admits.
-pub fn find_pod_limit(settings: &Settings) -> usize {
-    let given = settings.programs.kubelet.get("maxPods").and_then(Value::as_u64).filter(|limit| *limit > 0);
-    given.map_or(110, |limit| limit.try_into().unwrap_or(usize::MAX))
+pub fn compute_pod_limit(settings: &Settings, cores: usize) -> usize {
+    let read = |field| usize::try_from(settings.programs.kubelet.get(field)?.as_u64()?).ok().filter(|it| *it > 0);
+    read("maxPods").unwrap_or(110).min(read("podsPerCore").map_or(usize::MAX, |it| it.saturating_mul(cores)))
+}
+
+/// Leaves out those of kubeboot's defaults that the kubelet refuses beside one of these fields.
+fn drop_conflicting_defaults(mut config: Value, fields: &Document) -> Value {
+    let is_serial = fields.get("serializeImagePulls") == Some(&Value::Bool(true));
+    let has_priorities = fields.contains_key("shutdownGracePeriodByPodPriority");
+    let conflicts = |name: &str| {
+        (is_serial && name == "maxParallelImagePulls") || (has_priorities && name.starts_with("shutdownGrace"))
+    };
+    config.as_object_mut().into_iter().for_each(|config| config.retain(|name, _| !conflicts(name)));
+    config
 }
 
 /// Renders the configuration file, the flags, and the logins for registries.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
     let (settings, directory) = (context.settings, paths::RENDERED_CONFIG);
-    let mut config = yaml::to_string(&customize_config(build_config(context), settings, &settings.programs.kubelet));
+    let defaults = drop_conflicting_defaults(build_config(context), &settings.programs.kubelet);
+    let mut config = yaml::to_string(&customize_config(defaults, settings, &settings.programs.kubelet));
     if settings.programs.kubelet.contains_key("systemReserved") {
         config.insert_str(0, &format!("{RESERVE_COMMENT}{}\n", context.reserves_memory));
     }

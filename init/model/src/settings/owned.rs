@@ -44,7 +44,7 @@ const API_SERVER: OwnedNames = &[
     (IDENTITY, "proxy-client-* service-account-issuer service-account-key-file service-account-signing-*"),
     (IDENTITY, "anonymous-auth token-auth-file"),
     (STORAGE, "etcd-cafile etcd-certfile etcd-keyfile etcd-servers* etcd-prefix storage-* encryption-provider-config"),
-    (PORTS, "advertise-address bind-address endpoint-reconciler-type"),
+    (PORTS, "advertise-address bind-address endpoint-reconciler-type kubelet-port"),
     ("it follows from the setting api.authentication", "authentication-config oidc-*"),
     ("it follows from the setting api.audit-policy", "audit-policy-file"),
     ("it follows from the setting api.pod-security", "admission-control admission-control-config-file"),
@@ -60,11 +60,17 @@ const CONTROLLER_MANAGER: OwnedNames = &[
 const SCHEDULER: OwnedNames = &[(LAYOUT, "config leader-elect leader-elect-resource-*"), (METRICS, "bind-address")];
 const ETCD: OwnedNames = &[
     (IDENTITY, "cert-file key-file client-cert-* client-key-file trusted-ca-file auto-tls peer-*"),
+    (IDENTITY, "experimental-peer-*"),
+    (STORAGE, "strict-reconfig-check max-learners"),
+    ("joins, backups and the upkeep of etcd depend on it", "enable-grpc-gateway"),
     (STORAGE, "name data-dir wal-dir config-file initial-cluster* discovery* force-new-cluster unsafe-no-fsync"),
     (PORTS, "advertise-client-urls initial-advertise-peer-urls listen-client-* listen-peer-urls"),
     (METRICS, "listen-metrics-urls"),
     ("the program would exit at once", "help version"),
 ];
+
+/// The admission plugins by which kubeboot limits what workers may do.
+pub const ADMISSION_PLUGINS: [&str; 2] = ["NodeRestriction", "ValidatingAdmissionPolicy"];
 
 /// Returns why kubeboot owns a flag of a program, or a dotted field of a kind of file.
 pub fn find_owner_reason(program_or_kind: &str, name: &str) -> Option<&'static str> {

@@ -9,7 +9,8 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 use strsim::osa_distance;
 
-use crate::settings::owned::find_owner_reason;
+use crate::etcd::upkeep::MIN_QUOTA;
+use crate::settings::owned::{ADMISSION_PLUGINS, find_owner_reason};
 use crate::settings::quote_input;
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
@@ -74,8 +75,12 @@ pub fn check_flag(program: &str, name: &str, value: &str) -> Option<Mistake> {
             Some((gate, "true" | "false")) => check_feature_gate(program, &format!("{name}.{gate}"), gate),
             _ => Some(Mistake::new(name, quote_input(item), "`Name=true` or `Name=false`")),
         }),
-        ("disable-admission-plugins", _) if items.any(|plugin| plugin == "NodeRestriction") => {
-            Some(Mistake::new(name, "NodeRestriction", "other plugins, because kubeboot limits workers with that one"))
+        ("disable-admission-plugins", _) if let Some(plugin) = items.find(|it| ADMISSION_PLUGINS.contains(it)) => {
+            Some(Mistake::new(name, plugin, "other plugins, because kubeboot limits workers with that one"))
+        }
+        ("quota-backend-bytes", _) if !value.parse().is_ok_and(|bytes: u64| bytes >= MIN_QUOTA) => {
+            let expected = format!("at least {MIN_QUOTA}, because one full member makes the whole cluster read-only");
+            Some(Mistake::new(name, quote_input(value), expected))
         }
         _ => check_name(name, name, "flag", &SCHEMA["flags"][program]),
     }

@@ -7,8 +7,9 @@ use model::health::HealthCheckResult;
 use model::kubernetes::API_PORT;
 use model::kubernetes::kubeconfig::KUBELET_PATH;
 use model::paths;
-use model::settings::owned::drop_owned_fields;
-use model::settings::revision::effects::{build_token_review, find_ineffective_field, judge_token_review};
+use model::settings::revision::effects::{
+    build_token_review, find_ineffective_field, judge_token_review, list_reported_fields,
+};
 use model::settings::{Settings, mask_url_credentials};
 use model::upgrade::checks::ReleaseProcess;
 use reqwest::tls::TlsInfo;
@@ -98,7 +99,7 @@ fn check_kubelet(root: &SystemRoot, this_node: &ThisNode) -> Result<Result<Strin
     let authority = std::fs::read(root.path(paths::PKI).join("kubelet-serving-ca.crt"))?;
     let address = SocketAddr::new(this_node.node.address, KUBELET_PORT);
     let reported = ApiClient::for_kubelet(&root.path(KUBELET_PATH), address, &authority)?.get("/configz")?;
-    let wanted = drop_owned_fields("KubeletConfiguration", &this_node.settings.programs.kubelet);
+    let wanted = list_reported_fields(&this_node.settings);
     let difference = find_ineffective_field("the kubelet's config", &wanted, &reported["kubeletconfig"]);
     Ok(difference.map_or(Ok("the kubelet reports every field".to_owned()), Err))
 }

@@ -21,7 +21,7 @@ use crate::sys::{files, process, wait};
 use crate::upgrade::settings::cluster::{RevisionError, read_logins};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-const UNIT_OPTIONS: [&str; 9] = [
+const UNIT_OPTIONS: [&str; 10] = [
     "--unit=kubeboot-reconfigure",
     "--description=Try other settings, and go back if they fail",
     "--collect",
@@ -29,17 +29,18 @@ const UNIT_OPTIONS: [&str; 9] = [
     "--slice=kubeboot.slice",
     "--property=Restart=on-failure",
     "--property=RestartSec=2",
+    "--property=StartLimitIntervalSec=0",
     "--property=OOMScoreAdjust=-998",
     "--property=UMask=0077",
 ];
 
 /// Returns none if a newer kubeboot has written the record, which this one must leave alone.
 pub fn build_report(root: &SystemRoot, this_node: &ThisNode) -> Option<SettingsReport> {
-    Some(SettingsReport::new(
-        this_node.settings.revision,
-        &revision::read_record(root).ok()?,
-        &this_node.pinned.settings,
-    ))
+    let (is_changing, record) = (revision::read_request(root).is_some(), revision::read_record(root).ok()?);
+    // An older release boots without the stored overlay, and a later boot would use that without a trial.
+    let is_stored = is_changing || record.overlay.digest == this_node.settings.revision;
+    let digest = if is_stored { this_node.settings.revision } else { Some(Overlay::UNKNOWN) };
+    Some(SettingsReport::new(digest, &record, &this_node.pinned.settings))
 }
 
 /// Puts a change on record, and starts it.
@@ -86,10 +87,10 @@ pub fn begin_step(
     (rollout, lease): (&SettingsRollout, &UpgradeLease),
 ) -> Result<(), HostError> {
     let mut overlay = rollout.revision.build_overlay(&lease.parts, this_node.is_control_plane());
-    let record = revision::read_record(root)?;
-    let outcome = match record.find_rejection() {
+    let mut record = revision::read_record(root)?;
+    let outcome = match record.take_rejection(overlay.digest) {
         _ if lease.number < rollout.number => StepProgress::Failed("a newer revision follows".to_owned()),
-        Some((digest, reason)) if digest == overlay.digest => StepProgress::Failed(reason.to_owned()),
+        Some(reason) => StepProgress::Failed(reason),
         _ if [record.overlay.digest, this_node.settings.revision] == [overlay.digest; 2] => StepProgress::Done,
         _ => {
             resolve_secrets(api, &mut overlay)?;
@@ -98,7 +99,7 @@ pub fn begin_step(
         }
     };
     let attempt = Attempt { lease: Some(lease.number), digest: overlay.digest, outcome: Some(outcome) };
-    revision::update_record(root, |record| record.attempt = Some(attempt))
+    revision::update_record(root, |stored| (stored.attempt, stored.rejected) = (Some(attempt), record.rejected))
 }
 
 /// Gives a control plane the settings of the cluster that it has restored. It is the only member of etcd, so it waits

@@ -16,7 +16,7 @@ use crate::settings::Settings;
 use crate::settings::revision::Revision;
 
 const RECORD_ANNOTATION: &str = "kubeboot.local/marks";
-const DIGEST_LABEL: &str = "node-restriction.kubernetes.io/kubeboot-marks";
+pub const DIGEST_LABEL: &str = "node-restriction.kubernetes.io/kubeboot-marks";
 /// The most bytes of first labels, and of first taints, that fit into a node's report.
 const MAX_REPORTED_LENGTH: usize = 2000;
 

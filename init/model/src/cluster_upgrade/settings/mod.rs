@@ -35,7 +35,7 @@ pub const TEXT_KEY: &str = "settings.toml";
 #[serde(rename_all = "kebab-case")]
 pub struct SettingsRollout {
     pub revision: Revision,
-    /// The last revision before it that was rolled out.
+    /// The last revision before it that was rolled out; after a rollback the same one.
     pub last_good: Revision,
     /// The number of the event that started it.
     pub number: u64,
@@ -126,6 +126,8 @@ impl UpgradeState {
             self.record_event(now, &format!("revision {} of the settings is requested by {by}", revision.abbreviate()));
         let (number, is_rolled_out, last_good, proven) = match self.settings.take() {
             Some(same) if is_same => (same.number, same.is_rolled_out, same.last_good, same.proven),
+            // The admin has fled from the earlier one.
+            Some(earlier) if earlier.last_good == revision => (number, false, earlier.last_good, Vec::new()),
             Some(earlier) => (number, false, earlier.find_settled_revision().clone(), Vec::new()),
             None => (number, false, Revision::empty(), Vec::new()),
         };

@@ -73,6 +73,18 @@ fn failure_stops_the_others_until_a_newer_revision_or_a_command() {
 }
 
 #[test]
+fn no_machine_joins_with_a_revision_that_was_rolled_back() {
+    let mut cluster = Cluster::with_settings();
+    for text in [MAX_PODS, "kubelet.config.maxPods = 1"] {
+        cluster.apply(text);
+        cluster.run(9);
+    }
+    assert_eq!(cluster.object.state.find_rollback_text(), Some(MAX_PODS));
+    cluster.apply(MAX_PODS);
+    assert_eq!((cluster.find_settled_text(), cluster.object.state.find_rollback_text()), (MAX_PODS, None));
+}
+
+#[test]
 fn control_plane_that_is_down_gets_the_revision_first_and_a_worker_catches_up() {
     let mut cluster = Cluster::with_settings();
     (cluster.nodes[1].is_ready, cluster.nodes[6].is_ready) = (false, false);

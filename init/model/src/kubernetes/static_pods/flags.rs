@@ -36,6 +36,10 @@ pub(super) fn combine_flags(context: &RenderContext<'_>, program: &str, own: &[(
     let is_allowed = |name: &str| !name.contains('=') && find_owner_reason(program, name).is_none();
     extra.iter().filter(|(name, _)| is_allowed(name)).for_each(|(name, value)| add_flag(&mut flags, name, value));
     drop_disabled_plugins(&mut flags);
+    // The tokens of running pods have the issuer as their audience.
+    if let Some(issuer) = flags.get("service-account-issuer").cloned() {
+        flags.entry("api-audiences".to_owned()).and_modify(|others| *others = format!("{issuer},{others}"));
+    }
     flags
 }
 

@@ -285,8 +285,8 @@ pub const KEYS: &[SettingKey] = &[
         expected: "a part of a KubeletConfiguration (kubelet.config.k8s.io/v1beta1)",
         default: "none",
         doc: "Fields that are laid over kubeboot's configuration of the kubelet. A change of `cpuManagerPolicy`, \
-              `cpuManagerPolicyOptions`, `memoryManagerPolicy`, `reservedMemory` or `reservedSystemCPUs` waits for \
-              a reboot. A node has addresses for 253 pods.",
+              `cpuManagerPolicyOptions`, `memoryManagerPolicy`, `reservedMemory`, `reservedSystemCPUs` or \
+              `userNamespaces` waits for a reboot; so does one of the reserves under a static policy. A node has addresses for 253 pods.",
         example: "\"{maxPods: 200}\"",
     },
     SettingKey {
@@ -457,7 +457,7 @@ pub const KEYS: &[SettingKey] = &[
         value_type: ValueType::Pairs,
         scope: Scope::Node,
         effect: Effect::Restart(&[]),
-        expected: "`name=value`, a kernel setting that names no program",
+        expected: "`name=value`, a kernel setting that names no program and lets modules load",
         default: "none",
         doc: "Kernel settings, as sysctl(8) names them. They win over the image's and those of `write_files`.",
         example: "vm.max_map_count=1048576",

@@ -11,11 +11,20 @@ use crate::kubernetes::{RenderContext, RenderedFile, render_agent_files, render_
 use crate::paths;
 use crate::settings::Settings;
 use crate::settings::keys::{self, Effect};
+use crate::settings::owned::drop_owned_fields;
 use crate::settings::pinned::flatten_settings;
 
 /// The kubelet keeps what it has assigned to running containers, and refuses to start if these no longer match it.
-pub const KUBELET_BOOT_FIELDS: [&str; 5] =
-    ["cpuManagerPolicy", "cpuManagerPolicyOptions", "memoryManagerPolicy", "reservedMemory", "reservedSystemCPUs"];
+pub const KUBELET_BOOT_FIELDS: [&str; 6] = [
+    "cpuManagerPolicy",
+    "cpuManagerPolicyOptions",
+    "memoryManagerPolicy",
+    "reservedMemory",
+    "reservedSystemCPUs",
+    "userNamespaces",
+];
+/// With a static policy, the same holds for these.
+const RESERVES: [&str; 3] = ["systemReserved", "kubeReserved", "evictionHard"];
 
 /// Gives `wanted` the values of `running` that only a boot can change. Returns the keys that wait.
 pub fn hold_back_for_boot(wanted: &mut Settings, running: &Settings) -> Vec<String> {
@@ -24,7 +33,11 @@ pub fn hold_back_for_boot(wanted: &mut Settings, running: &Settings) -> Vec<Stri
     if std::mem::replace(&mut wanted.network.mtu, running.network.mtu) != running.network.mtu {
         pending.push("network.mtu".to_owned());
     }
-    for field in KUBELET_BOOT_FIELDS {
+    let is_static = |field| {
+        running.programs.kubelet.get(field).and_then(Value::as_str).is_some_and(|it| it.eq_ignore_ascii_case("static"))
+    };
+    let reserves = RESERVES.into_iter().filter(|_| is_static("cpuManagerPolicy") || is_static("memoryManagerPolicy"));
+    for field in KUBELET_BOOT_FIELDS.into_iter().chain(reserves) {
         let (fields, kept) = (&mut wanted.programs.kubelet, running.programs.kubelet.get(field));
         if fields.remove(field).as_ref() != kept {
             pending.push(format!("kubelet.config.{field}"));
@@ -78,6 +91,15 @@ fn find_reader(path: &str) -> Option<&'static str> {
         "/firewall.nft" => Some("kubeboot-firewall"),
         _ => None,
     }
+}
+
+/// Returns the fields that the kubelet must report. It derives the reserved processor time from `reservedSystemCPUs`.
+pub fn list_reported_fields(settings: &Settings) -> Value {
+    let mut fields = drop_owned_fields("KubeletConfiguration", &settings.programs.kubelet);
+    for reserve in RESERVES.iter().filter(|_| settings.programs.kubelet.contains_key("reservedSystemCPUs")) {
+        fields.get_mut(reserve).and_then(Value::as_object_mut).map(|reserve| reserve.remove("cpu"));
+    }
+    fields
 }
 
 /// Compares fields with what a program reports as its configuration. Returns the first that differs.

@@ -31,6 +31,9 @@ fn lay_value(value: &mut Value, patch: &Value) {
 }
 
 impl Overlay {
+    /// The digest of no revision's overlay. A node that reports it is due for a step.
+    pub const UNKNOWN: Digest = Digest([0; 32]);
+
     /// Returns the settings that a node with this overlay has. `own` are those of its own sources.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::cluster_upgrade::settings::marks::DIGEST_LABEL;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Effect, URL_KEYS};
 use crate::settings::pinned::flatten_settings;
 use crate::settings::revision::{FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
@@ -13,6 +14,7 @@ use crate::sources::schema::read_settings;
 use crate::sources::tree::{DocumentNode, DocumentValue, parse_toml};
 
 const MAX_PARTS: usize = 256;
+const RESERVED_LABELS: [&str; 2] = ["node-role.kubernetes.io/control-plane", DIGEST_LABEL];
 const EXPECTED_MATCH: &str = "match.names = [\"NODE\", …] or match.labels = {NAME = \"VALUE\", …}";
 
 fn build_error(key: &str, line: Option<u32>, actual: impl Into<String>, expected: impl Into<String>) -> SettingError {
@@ -99,6 +101,10 @@ fn parse_values(group: &DocumentNode, errors: &mut Vec<SettingError>) -> Values 
             _ if URL_KEYS.contains(key) && texts.iter().any(|url| syntax::url_has_credentials(url)) => {
                 let expected = "none, because every node can read this text. For a mirror: registry.credentials-secret";
                 Some(build_error(key, line, "a password", expected))
+            }
+            _ if *key == "node.labels" && texts.iter().any(|text| RESERVED_LABELS.contains(text)) => {
+                let expected = format!("none of {}, because kubeboot sets them", RESERVED_LABELS.join(", "));
+                Some(build_error(key, line, "a reserved label", expected))
             }
             _ => None,
         };

@@ -10,6 +10,7 @@ use crate::settings::revision::Overlay;
 use crate::upgrade::UpgradeOptions;
 
 const FORMAT: u32 = 1;
+const MAX_REJECTED: usize = 4;
 
 /// The contents of [`paths::REVISION`]. Only a trial that has passed changes `overlay`, so a power cut is a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +23,8 @@ pub struct RevisionRecord {
     pub previous: Overlay,
     pub pending: Option<PendingChange>,
     pub attempt: Option<Attempt>,
+    /// The latest overlays that the machine has left without a lease, and why. The cluster does not know of them yet.
+    pub rejected: Vec<(Option<Digest>, String)>,
 }
 
 /// The part of an overlay that only a boot puts into effect. That boot is its trial.
@@ -67,7 +70,7 @@ pub enum ChangeKind {
 impl Default for RevisionRecord {
     fn default() -> Self {
         let (overlay, previous) = Default::default();
-        RevisionRecord { format: FORMAT, overlay, previous, pending: None, attempt: None }
+        RevisionRecord { format: FORMAT, overlay, previous, pending: None, attempt: None, rejected: Vec::new() }
     }
 }
 
@@ -101,18 +104,19 @@ impl RevisionRecord {
     /// Returns the sentences for `kubeboot status`. They need no API server.
     pub fn describe_state(&self, request: Option<ChangeRequest>) -> Vec<String> {
         let activity = request.and_then(|it| it.activity).map(|it| format!("This node's settings change: {it}"));
-        let rejection = self.find_rejection().map(|(_, reason)| format!("This node has left its settings: {reason}"));
+        let rejection = self.rejected.first().map(|(_, reason)| format!("This node has left its settings: {reason}"));
         let pending = self.pending.as_ref().map(|it| format!("This node waits for a reboot: {}", it.keys.join(", ")));
         [activity, rejection, pending].into_iter().flatten().collect()
     }
 
-    /// Returns the overlay that the machine has left on its own, and why. The cluster does not know of that yet.
-    pub fn find_rejection(&self) -> Option<(Option<Digest>, &str)> {
-        match &self.attempt {
-            Some(Attempt { lease: None, digest, outcome: Some(StepProgress::Failed(reason)) }) => {
-                Some((*digest, reason))
-            }
-            _ => None,
-        }
+    pub fn reject(&mut self, digest: Option<Digest>, reason: &str) {
+        self.rejected.retain(|(earlier, _)| *earlier != digest);
+        self.rejected.insert(0, (digest, reason.to_owned()));
+        self.rejected.truncate(MAX_REJECTED);
+    }
+
+    /// Returns why the machine has left this overlay. It says so once, so that an admin can let it try again.
+    pub fn take_rejection(&mut self, digest: Option<Digest>) -> Option<String> {
+        self.rejected.extract_if(.., |(rejected, _)| *rejected == digest).next().map(|(_, reason)| reason)
     }
 }

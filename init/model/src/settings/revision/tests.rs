@@ -81,6 +81,7 @@ fn invalid_texts_are_refused_with_their_line_and_without_secrets() {
         ("registry.credentials.a = 'ann:swordfish'", "registry.credentials-secret"),
         ("registry.credentials-secret = 'ann:swordfish'", "a Secret's name"),
         ("https-proxy = 'http://ann:swordfish@proxy'", "every node can read"),
+        ("node.labels.'node-role.kubernetes.io/control-plane' = ''", "a reserved label"),
         ("[nodes]\nlog-level = 'debug'", "[[nodes]]"),
         ("[[nodes]]\nlog-level = 'debug'", "without match"),
         ("[[nodes]]\nmatch.names = []", "an empty match.names"),
@@ -144,6 +145,14 @@ fn record_keeps_the_last_overlay_that_was_wholly_in_effect() {
     record.attempt = Some(Attempt { lease: Some(7), digest: None, outcome: None });
     assert!(matches!(record.judge_step(7), Some(StepProgress::Failed(reason)) if reason.contains("interrupted")));
     assert_eq!(record.judge_step(8), None);
+}
+
+#[test]
+fn record_keeps_each_rejection_until_the_cluster_has_heard_it() {
+    let (mut record, [first, second]) = (RevisionRecord::default(), [1, 2].map(|it| Some(Digest([it; 32]))));
+    record.reject(second, "harmful");
+    record.reject(first, "not better");
+    assert_eq!((record.take_rejection(second), record.take_rejection(second)), (Some("harmful".into()), None));
 }
 
 #[test]

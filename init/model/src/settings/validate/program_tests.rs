@@ -73,6 +73,8 @@ fn mistakes_name_the_field_and_what_would_be_right() {
         ("api.extra-args.oidc-issuer-url = 'x'", "api.authentication"),
         ("api.extra-args = ['--event-tll=2h']", "such as event-ttl"),
         ("api.extra-args.disable-admission-plugins = 'A,NodeRestriction'", "limits workers"),
+        ("etcd.extra-args.quota-backend-bytes = 1000000", "read-only"),
+        ("kernel.sysctls.kernel.modules_disabled = 1", "kernel.sysctls"),
         ("etcd.extra-args.force-new-cluster = true", "the cluster's data depends on it"),
         ("etcd.extra-args.feature-gates = 'ContextualLogging=true'", "a feature gate that does not exist"),
         ("feature-gates.ContextualLogging = 'on'", "`Name=true` or `Name=false`"),
@@ -97,6 +99,10 @@ fn fields_are_laid_over_the_defaults() {
     assert!(kubelet::reserves_memory(&render(&validate("kubeboot.config", text).unwrap(), "kubelet.yaml")));
     let gates = json!({"AllowServiceExternalIPs": false, "ContextualLogging": false});
     assert_eq!(render_toml(text, "kube-proxy.yaml")["featureGates"], gates);
+    assert_eq!(
+        render_toml("kubelet.config.serializeImagePulls = true", "kubelet.yaml").get("maxParallelImagePulls"),
+        None
+    );
     let text = "api.pod-security = {defaults.enforce = 'restricted', exemptions.namespaces = ['storage']}";
     let config = &render_toml(text, "admission.yaml")["plugins"][0]["configuration"];
     assert_eq!(config["exemptions"]["namespaces"], json!(["storage", "kube-system"]));
@@ -108,6 +114,7 @@ fn flags_replace_or_extend_the_defaults_and_stay_text() {
     let text = "feature-gates = {ContextualLogging = false}
         [api.extra-args]
         audit-log-maxage = 7
+        api-audiences = 'vault'
         enable-admission-plugins = 'AlwaysPullImages,NodeRestriction'
         disable-admission-plugins = 'DenyServiceExternalIPs'
         feature-gates = 'AllBeta=true'
@@ -116,6 +123,7 @@ fn flags_replace_or_extend_the_defaults_and_stay_text() {
     let command = manifest["spec"]["containers"][0]["command"].as_array().unwrap();
     for flag in [
         "--audit-log-maxage=7",
+        "--api-audiences=https://kubernetes.default.svc.cluster.local,vault",
         "--enable-admission-plugins=NodeRestriction,AlwaysPullImages,NodeRestriction",
         "--feature-gates=ContextualLogging=false,AllBeta=true",
         "--external-hostname=$$(HTTP_PROXY)",

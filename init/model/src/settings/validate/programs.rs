@@ -113,7 +113,9 @@ fn find_manifest_fault(text: &str) -> Option<String> {
 fn is_sysctl(name: &str, value: &str) -> bool {
     let is_part =
         |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || b"_-".contains(&it));
-    name.contains(['.', '/'])
+    // That one can't be undone, and a boot sets it before the network's modules are loaded.
+    !name.ends_with("modules_disabled")
+        && name.contains(['.', '/'])
         && name.split(['.', '/']).all(is_part)
         && !value.chars().any(|it| it.is_control() && it != '\t')
         && file_policy::check_file("/etc/sysctl.d/a.conf", format!("{name}={value}").as_bytes()).is_none()
