@@ -205,6 +205,11 @@ pub const SCENARIOS: &[Scenario] = &[
         settings::order::check_five_machines,
     ),
     define_rollouts(
+        "Settings: a machine goes back after a bad boot, and for its admin",
+        2,
+        settings::reboots::check_returns,
+    ),
+    define_rollouts(
         "Settings: first boot, a power cut, a late worker and a backup",
         3,
         settings::lifecycle::check_lifecycle,

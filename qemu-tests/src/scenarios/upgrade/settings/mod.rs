@@ -6,6 +6,7 @@ pub(super) mod keys;
 pub(super) mod lifecycle;
 pub(super) mod order;
 mod programs;
+pub(super) mod reboots;
 
 use std::fs;
 use std::time::Duration;

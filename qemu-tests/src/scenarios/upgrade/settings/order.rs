@@ -10,8 +10,8 @@ use crate::scenarios::upgrade::cluster::{UpgradeCluster, check_order};
 use crate::scenarios::upgrade::join_failures;
 use crate::scenarios::upgrade::order::{CONTROL_PLANES, JOINING_ROLES, WORKERS};
 use crate::scenarios::upgrade::settings::{
-    APPLIED, COMMITTED, TRIAL_BEGINS, await_max_pods, await_step, check_diff, find_steps, list_machines, query_node,
-    roll_out, run_case,
+    APPLIED, COMMITTED, TRIAL_BEGINS, await_max_pods, await_node, await_step, check_diff, find_steps, list_machines,
+    query_node, render_part, roll_out, run_case,
 };
 
 const MAX_PODS: &str = "kubelet.config.maxPods = 200\n";
@@ -30,6 +30,7 @@ pub(crate) fn check_five_machines(env: &mut TestEnvironment) -> Result<()> {
         run_case("maxPods", || nodes.iter().try_for_each(|node| await_max_pods(cluster, node, 200))),
         run_case("no container restarted", || check_containers(cluster, &containers)),
         run_case("a change for control planes leaves workers alone", || check_control_planes_only(cluster)),
+        run_case("a revision cures a control plane that is down", || check_cure(cluster)),
     ])
 }
 
@@ -75,4 +76,19 @@ fn check_control_planes_only(cluster: &mut UpgradeCluster) -> Result<()> {
     let after = list_kubelets(cluster)?;
     ensure!(after == before, "the workers' kubelets were the processes {before:?}, and are {after:?}");
     join_failures(vec![diff, order])
+}
+
+/// A flag names a file that is lost after its trial, so that API server no longer starts.
+fn check_cure(cluster: &mut UpgradeCluster) -> Result<()> {
+    let (node, file) = (CONTROL_PLANES[2], "/var/log/kubernetes/tracing.yaml");
+    let config = "{apiVersion: apiserver.config.k8s.io/v1, kind: TracingConfiguration}";
+    query_node(cluster, node, &format!("echo '{config}' >{file}"))?;
+    let others = format!("{MAX_PODS}scheduler.extra-args.kube-api-burst = \"123\"\n");
+    roll_out(
+        cluster,
+        &(others.clone() + &render_part(&[node], &format!("api.extra-args.tracing-config-file = '{file}'"))),
+    )?;
+    query_node(cluster, node, &format!("rm -f {file}; kill -9 $(grep -lx kube-apiserver /proc/*/comm | cut -d/ -f3)"))?;
+    await_node(cluster, node, "{.status.conditions[?(@.type=='Ready')].status}", |status| status != "True")?;
+    check_order(&roll_out(cluster, &others)?, &[(&[node], "configure")])
 }

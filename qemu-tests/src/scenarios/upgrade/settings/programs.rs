@@ -15,6 +15,7 @@ use crate::wait::{PollOutcome, await_condition};
 /// The keys that [`check_programs`] looks for. The test's own pods need the exemption.
 pub(super) const KEYS: &str = r#"
 metrics.listen = "network"
+cloud-provider = "external"
 feature-gates.ComponentStatusz = false
 api.extra-args.max-requests-inflight = "321"
 controller-manager.extra-args.concurrent-deployment-syncs = "7"
@@ -93,11 +94,12 @@ fn check_flags(cluster: &UpgradeCluster) -> Result<()> {
     for (port, flag, expected) in [
         (API_SERVER_PORT, "max-requests-inflight", "321"),
         (CONTROLLER_MANAGER_PORT, "concurrent-deployment-syncs", "7"),
+        (CONTROLLER_MANAGER_PORT, "cloud-provider", "external"),
         (SCHEDULER_PORT, "kube-api-burst", "123"),
     ] {
         // The page chooses its separator at random.
         let page = fetch_as_admin(cluster, port, "/flagz")?;
-        let found = page.lines().find_map(|line| Some(line.strip_prefix(flag)?.trim_matches([':', '=', ' '])));
+        let found = page.lines().find_map(|line| Some(line.strip_prefix(flag)?.strip_prefix([':', '=', ' '])?.trim()));
         ensure!(found == Some(expected), "expected --{flag}={expected} on port {port}, found {found:?}");
     }
     // Only extensive metrics have this histogram.
