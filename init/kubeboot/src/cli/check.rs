@@ -5,7 +5,7 @@ use model::exit::Exit;
 use model::facts::network_config::read_match_section;
 use model::settings::description::{DescribedSetting, describe_given_settings};
 use model::settings::founder_keys::check_founder_keys;
-use model::settings::revision::Revision;
+use model::settings::revision::{Part, Revision};
 use model::settings::{Role, ValidatedSettings};
 use model::sources::{REJECTED_STATE, parse_sources};
 use protocol::admin::key_line::collect_settings_keys;
@@ -52,13 +52,19 @@ pub fn run(args: &Args) -> Exit {
 }
 
 fn check_cluster_settings(args: &Args) -> Result<Exit, CommandError> {
+    let mut parts = Vec::new();
     for file in &args.sources {
-        Revision::parse(&settings::read_text(file)?).map_err(|errors| CommandError {
+        let revision = Revision::parse(&settings::read_text(file)?).map_err(|errors| CommandError {
             exit: Exit::BadInput,
             report: ErrorReport { state: format!("A cluster would not take {file}."), ..build_settings_error(&errors) },
         })?;
+        parts.extend(revision.parts);
     }
-    output::print_result(args.output, &json!({}), "No errors.").map(|()| Exit::Success)
+    let text: String = parts.iter().map(Part::describe).collect();
+    let parts: Vec<_> =
+        parts.iter().map(|it| json!({"names": it.names, "labels": it.labels, "values": it.values})).collect();
+    output::print_result(args.output, &json!({"parts": parts}), &(text + "No errors in names and types."))
+        .map(|()| Exit::Success)
 }
 
 fn check_sources(args: &Args) -> Result<Exit, CommandError> {

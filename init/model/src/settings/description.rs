@@ -97,6 +97,7 @@ fn format_value(value: &Value) -> String {
         Value::Array(list) if list.is_empty() => "-".to_owned(),
         Value::Array(list) => list.iter().map(format_value).collect::<Vec<_>>().join(", "),
         Value::Object(map) if map.is_empty() => "-".to_owned(),
+        Value::Object(map) if map.values().any(|inner| inner.is_object() || inner[0].is_object()) => value.to_string(),
         Value::Object(map) => {
             map.iter().map(|(key, value)| format!("{key}={}", format_value(value))).collect::<Vec<_>>().join(", ")
         }

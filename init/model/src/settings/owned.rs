@@ -9,7 +9,7 @@ const IDENTITY: &str = "certificates, keys and access rules depend on it";
 const LAYOUT: &str = "the node's files and programs depend on it";
 const PORTS: &str = "health checks and other nodes depend on it";
 const NETWORK: &str = "it follows from the cluster's network settings";
-const METRICS: &str = "it follows from the setting metrics.listen";
+const METRICS: &str = "it follows from the setting metrics.listen, which can be `network`";
 const STORAGE: &str = "the cluster's data depends on it";
 const UPGRADES: &str = "upgrades depend on it";
 
@@ -67,6 +67,15 @@ const ETCD: OwnedNames = &[
     (PORTS, "advertise-client-urls initial-advertise-peer-urls listen-client-* listen-peer-urls"),
     (METRICS, "listen-metrics-urls"),
     ("the program would exit at once", "help version"),
+];
+
+/// Fields that people's files often have with kubeboot's own value. Those are no mistake.
+pub const SAME_VALUES: [(&str, &str); 5] = [
+    ("cgroupDriver", "systemd"),
+    ("containerRuntimeEndpoint", "unix:///run/containerd/containerd.sock"),
+    ("containerRuntimeEndpoint", "unix:///var/run/containerd/containerd.sock"),
+    ("staticPodPath", crate::paths::MANIFESTS),
+    ("mode", "nftables"),
 ];
 
 /// The admission plugins by which kubeboot limits what workers may do.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
-use crate::settings::{Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input};
+use crate::settings::{Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input, syntax};
 use crate::sources::network::is_same_network;
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
@@ -146,12 +146,11 @@ pub fn find_differences(
 pub fn mask_passwords(key: &str, value: Value) -> Value {
     // A manifest may be a Secret.
     let is_secret = key == keys::CREDENTIALS_KEY || key == "manifests";
-    if !is_secret && !keys::URL_KEYS.contains(&key) {
-        return value;
-    }
     match value {
         Value::String(_) if is_secret => "***".into(),
-        Value::String(text) => Value::String(crate::settings::mask_url_credentials(&text)),
+        Value::String(text) if keys::URL_KEYS.contains(&key) || syntax::contains_url_password(&text) => {
+            Value::String(syntax::mask_url_credentials(&text))
+        }
         Value::Array(items) => items.into_iter().map(|item| mask_passwords(key, item)).collect(),
         Value::Object(map) => map.into_iter().map(|(name, item)| (name, mask_passwords(key, item))).collect(),
         other => other,
@@ -191,6 +190,7 @@ pub fn format_value(value: &Value) -> String {
         Value::Array(items) if items.is_empty() => "empty".to_owned(),
         Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(", "),
         Value::Object(map) if map.is_empty() => "empty".to_owned(),
+        Value::Object(map) if map.values().any(|inner| inner.is_object() || inner[0].is_object()) => value.to_string(),
         Value::Object(map) => {
             map.iter().map(|(name, value)| format!("{name}={}", format_value(value))).collect::<Vec<_>>().join(", ")
         }

@@ -135,6 +135,12 @@ pub fn url_has_credentials(url: &str) -> bool {
     mask_url_credentials(url) != url
 }
 
+/// Returns whether any text has a URL with a password in it.
+pub fn contains_url_password(text: &str) -> bool {
+    let mut authorities = text.split("://").skip(1).filter_map(|rest| rest.split(['/', ' ', '\n']).next());
+    authorities.any(|authority| authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')))
+}
+
 /// A registry as Docker's `config.json` names it, perhaps with a wildcard or a path, and `user:password` for it.
 pub fn is_registry_login(registry: &str, login: &str) -> bool {
     let host = registry.split_once("://").map_or(registry, |(_, rest)| rest).split('/').next().unwrap_or_default();

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use strsim::osa_distance;
 
 use crate::etcd::upkeep::MIN_QUOTA;
-use crate::settings::owned::{ADMISSION_PLUGINS, find_owner_reason};
+use crate::settings::owned::{ADMISSION_PLUGINS, SAME_VALUES, find_owner_reason};
 use crate::settings::quote_input;
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
@@ -42,7 +42,7 @@ impl Mistake {
     }
 
     fn owned(path: &str, what: &str, reason: &str) -> Self {
-        Mistake::new(path, format!("a {what} that kubeboot sets itself"), format!("none, because {reason}"))
+        Mistake::new(path, format!("a {what} that kubeboot sets itself"), format!("it left out, because {reason}"))
     }
 
     fn unknown<'a>(path: &str, name: &str, what: &str, known: impl Iterator<Item = &'a str>) -> Self {
@@ -69,6 +69,11 @@ pub fn check_feature_gate(program: &str, path: &str, name: &str) -> Option<Mista
 
 pub fn check_flag(program: &str, name: &str, value: &str) -> Option<Mistake> {
     let mut items = value.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let known = &SCHEMA["flags"][program];
+    let is_flag = |word: &str| {
+        word.starts_with("--")
+            || word.split_once('=').is_some_and(|(name, _)| check_name("", name, "", known).is_none())
+    };
     match (name, find_owner_reason(program, name)) {
         (_, Some(reason)) => Some(Mistake::owned(name, "flag", reason)),
         ("feature-gates", _) => items.find_map(|item| match item.split_once('=') {
@@ -82,7 +87,10 @@ pub fn check_flag(program: &str, name: &str, value: &str) -> Option<Mistake> {
             let expected = format!("at least {MIN_QUOTA}, because one full member makes the whole cluster read-only");
             Some(Mistake::new(name, quote_input(value), expected))
         }
-        _ => check_name(name, name, "flag", &SCHEMA["flags"][program]),
+        _ if value.split([',', ' ']).skip(1).any(is_flag) => {
+            Some(Mistake::new(name, "a second flag in its value", "each flag in an entry of its own"))
+        }
+        _ => check_name(name, name, "flag", known),
     }
 }
 
@@ -128,7 +136,12 @@ impl Converter<'_> {
             _ => (text.map(Value::from), "a text"),
         };
         value.unwrap_or_else(|| {
-            let actual = text.map_or_else(|| node.kind().to_owned(), quote_input);
+            let actual = match &node.value {
+                DocumentValue::Map(_) => {
+                    "a group of keys, as TOML makes of a name with dots and without quotes".to_owned()
+                }
+                _ => text.map_or_else(|| node.kind().to_owned(), quote_input),
+            };
             self.mistakes.push(Mistake { line: node.line, ..Mistake::new(path, actual, expected) });
             Value::Null
         })
@@ -144,6 +157,7 @@ impl Converter<'_> {
             let inner = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
             let field = if shape == "any" { Some(shape) } else { shape.get("*").or(shape.get(name)) };
             let mistake = match (find_owner_reason(self.kind, &inner), field) {
+                (Some(_), _) if node.as_text().is_some_and(|text| SAME_VALUES.contains(&(&inner, text))) => None,
                 (Some(reason), _) => Some(Mistake::owned(&inner, "field", reason)),
                 (None, None) => {
                     let known = shape.as_object().into_iter().flat_map(Map::keys).map(String::as_str);

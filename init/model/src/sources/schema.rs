@@ -205,6 +205,14 @@ fn collect_pairs(
 ) -> Result<(), InvalidValue> {
     let invalid = |actual: &str| InvalidValue { line: node.line, actual: actual.to_owned() };
     let (name, text) = match (&node.value, name) {
+        // kubeadm writes a flag like this.
+        (DocumentValue::Map(entries), "")
+            if entries.len() == 2
+                && let Some((name, value)) =
+                    node.get("name").and_then(DocumentNode::as_text).zip(node.get("value")) =>
+        {
+            return collect_pairs(name, value, pairs);
+        }
         (DocumentValue::Map(entries), _) => {
             let join = |inner: &String| if name.is_empty() { inner.clone() } else { format!("{name}.{inner}") };
             return entries.iter().try_for_each(|(inner, node)| collect_pairs(&join(inner), node, pairs));
@@ -213,6 +221,7 @@ fn collect_pairs(
         (DocumentValue::List(items), "") => return items.iter().try_for_each(|item| collect_pairs("", item, pairs)),
         (DocumentValue::Text(text), "") => text.split_once('=').ok_or_else(|| invalid("an entry without `=`"))?,
         (DocumentValue::Text(text), name) => (name, text.as_str()),
+        (DocumentValue::List(_), _) => return Err(invalid("a list as one value; join its items with commas")),
         _ => return Err(invalid(node.kind())),
     };
     match pairs.insert(name.trim().to_owned(), vec![text.trim().to_owned()]) {

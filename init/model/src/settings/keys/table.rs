@@ -457,7 +457,7 @@ pub const KEYS: &[SettingKey] = &[
         value_type: ValueType::Pairs,
         scope: Scope::Node,
         effect: Effect::Restart(&[]),
-        expected: "`name=value`, a kernel setting that names no program and lets modules load",
+        expected: "one `name=value` in each entry; not kernel.modules_disabled, and none that names a program",
         default: "none",
         doc: "Kernel settings, as sysctl(8) names them. They win over the image's and those of `write_files`.",
         example: "vm.max_map_count=1048576",
@@ -501,7 +501,8 @@ pub const KEYS: &[SettingKey] = &[
         expected: "YAML documents, each with apiVersion, kind and metadata.name",
         default: "none",
         doc: "Kubernetes objects that a founder applies once, by server-side apply, as soon as its API server \
-              answers. It tries again until all are accepted. Each entry is the text of one file.",
+              answers. It tries again until all are accepted. Each entry is the text of one file, in YAML after `- |`. \
+              URLs are not fetched, and a source may have 1 MiB.",
         example: "(in a file only)",
     },
 ];

@@ -68,6 +68,14 @@ impl Part {
         self.digests = values.map(|values| (!values.is_empty()).then(|| hash_json(&values.into())));
     }
 
+    /// Formats whom the part selects, and a line for each key.
+    pub fn describe(&self) -> String {
+        let labels = self.labels.iter().map(|(key, value)| format!("{key}={value}"));
+        let selector = self.names.iter().cloned().chain(labels).collect::<Vec<_>>().join(", ");
+        let lines: String = self.values.iter().map(|(key, value)| format!("  {key:<24} {value}\n")).collect();
+        format!("{}:\n{lines}", if selector.is_empty() { "all nodes" } else { &selector })
+    }
+
     /// Returns the name of the Secret with this part's logins for registries.
     pub fn find_secret(&self) -> Option<&str> {
         self.values.get(CREDENTIALS_SECRET_KEY)?["name"].as_str()

@@ -57,6 +57,10 @@ impl Revision {
     }
 }
 
+fn has_password(key: &str, text: &str) -> bool {
+    syntax::contains_url_password(text) || (URL_KEYS.contains(&key) && syntax::url_has_credentials(text))
+}
+
 fn take_entry(map: &mut DocumentNode, name: &str) -> Option<DocumentNode> {
     let DocumentValue::Map(entries) = &mut map.value else { return None };
     entries.extract_if(.., |(found, _)| found == name).next().map(|(_, node)| node)
@@ -98,8 +102,9 @@ fn parse_values(group: &DocumentNode, errors: &mut Vec<SettingError>) -> Values 
             Some(Effect::Never(reason)) => {
                 Some(build_error(key, line, "a setting that can't change here", format!("none, because {reason}")))
             }
-            _ if URL_KEYS.contains(key) && texts.iter().any(|url| syntax::url_has_credentials(url)) => {
-                let expected = "none, because every node can read this text. For a mirror: registry.credentials-secret";
+            _ if texts.iter().any(|text| has_password(key, text)) => {
+                let expected = "none, because every node can read this text. Give it at the first boot, or for a \
+                                registry by registry.credentials-secret";
                 Some(build_error(key, line, "a password", expected))
             }
             _ if *key == "node.labels" && texts.iter().any(|text| RESERVED_LABELS.contains(text)) => {

@@ -82,6 +82,7 @@ fn invalid_texts_are_refused_with_their_line_and_without_secrets() {
         ("registry.credentials-secret = 'ann:swordfish'", "a Secret's name"),
         ("https-proxy = 'http://ann:swordfish@proxy'", "every node can read"),
         ("node.labels.'node-role.kubernetes.io/control-plane' = ''", "a reserved label"),
+        ("api.authentication = 'jwt: [{issuer: {url: \"https://a:swordfish@b\"}}]'", "every node can read"),
         ("[nodes]\nlog-level = 'debug'", "[[nodes]]"),
         ("[[nodes]]\nlog-level = 'debug'", "without match"),
         ("[[nodes]]\nmatch.names = []", "an empty match.names"),

@@ -75,10 +75,14 @@ fn mistakes_name_the_field_and_what_would_be_right() {
         ("api.extra-args.disable-admission-plugins = 'A,NodeRestriction'", "limits workers"),
         ("etcd.extra-args.quota-backend-bytes = 1000000", "read-only"),
         ("kernel.sysctls.kernel.modules_disabled = 1", "kernel.sysctls"),
+        ("api.extra-args = 'event-ttl=2h,profiling=false'", "a second flag"),
+        ("api.extra-args = '--event-ttl=2h --profiling'", "a second flag"),
+        ("kernel.sysctls = 'vm.swappiness=1,vm.max_map_count=5'", "kernel.sysctls"),
+        ("kubelet.config.evictionHard.memory.available = '1Gi'", "a name with dots"),
         ("etcd.extra-args.force-new-cluster = true", "the cluster's data depends on it"),
         ("etcd.extra-args.feature-gates = 'ContextualLogging=true'", "a feature gate that does not exist"),
         ("feature-gates.ContextualLogging = 'on'", "`Name=true` or `Name=false`"),
-        ("kernel.sysctls.kernel.core_pattern = '|/var/x'", "names no program"),
+        ("kernel.sysctls.kernel.core_pattern = '|/var/x'", "names a program"),
         ("kernel.sysctls = ['../../etc/x=1']", "kernel.sysctls"),
         ("kernel.modules = ['a b']", "kernel module"),
         ("manifests = ['{kind: Secret, data: swordfish}']", "document 1 in entry 1"),
@@ -89,6 +93,14 @@ fn mistakes_name_the_field_and_what_would_be_right() {
         let error = validate("kubeboot.config", text).unwrap_err();
         assert!(error.contains(expected) && !error.contains("swordfish"), "{text}: {error}");
     }
+}
+
+#[test]
+fn parts_of_a_kubeadm_configuration_are_accepted() {
+    let text = "api.extra-args = [{name = 'service-account-jwks-uri', value = 'https://ann:swordfish@a/keys'}]
+        kubelet.config = {cgroupDriver = 'systemd', maxPods = 1}";
+    let settings = validate("kubeboot.config", text).unwrap();
+    assert_eq!((settings.api.extra_args.len(), json!(settings.programs.kubelet)), (1, json!({"maxPods": 1})));
 }
 
 #[test]

@@ -107,7 +107,10 @@ fn find_manifest_fault(text: &str) -> Option<String> {
     let is_named = |object: &Value| object["metadata"]["name"].is_string() || object["items"].is_array();
     let is_object =
         |it: &Value| it.is_null() || (it["apiVersion"].is_string() && it["kind"].is_string() && is_named(it));
-    objects.iter().position(|object| !is_object(object)).map(|index| format!("another thing as document {}", index + 1))
+    objects
+        .iter()
+        .position(|object| !is_object(object))
+        .map(|index| format!("no complete object as document {}", index + 1))
 }
 
 fn is_sysctl(name: &str, value: &str) -> bool {
@@ -117,7 +120,7 @@ fn is_sysctl(name: &str, value: &str) -> bool {
     !name.ends_with("modules_disabled")
         && name.contains(['.', '/'])
         && name.split(['.', '/']).all(is_part)
-        && !value.chars().any(|it| it.is_control() && it != '\t')
+        && !value.chars().any(|it| it == '=' || (it.is_control() && it != '\t'))
         && file_policy::check_file("/etc/sysctl.d/a.conf", format!("{name}={value}").as_bytes()).is_none()
 }
 
