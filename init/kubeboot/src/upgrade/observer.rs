@@ -166,7 +166,9 @@ impl TrialObserver {
             let known = self.restarts.entry(folder.display().to_string()).or_insert(restarts);
             let count = restarts.saturating_sub(*known);
             *known += count;
-            let message = || read_last_line(&folder.join(format!("{}.log", restarts - 1)));
+            // The kubelet deletes the previous log as soon as the next container has ended too.
+            let logs = [restarts.saturating_sub(1), restarts].map(|count| folder.join(format!("{count}.log")));
+            let message = || read_last_line(logs.iter().find(|log| files::exists(log)).unwrap_or(&logs[1]));
             crashes.extend((count > 0).then(|| Crash { program: program.to_owned(), count, message: message() }));
         }
         crashes
