@@ -195,7 +195,7 @@ struct UmlMachine {
 impl Machine for UmlMachine {
     fn set_preferred(&self, is_preferred: bool) {
         if let Some(Err(error)) = self.processor.as_ref().map(|processor| processor.set_preferred(is_preferred)) {
-            println!("       the machine keeps its part of the processor: {error}");
+            println!("       the machine keeps its part of the processor: {error:#}");
         }
     }
 

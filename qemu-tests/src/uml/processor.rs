@@ -11,11 +11,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::{Pid, getsid};
+
+use crate::wait::{CONDITION_TIMEOUT, PollOutcome, wait_until};
 
 /// The running machines of this test run, in the order of their start.
 static MACHINES: Mutex<Vec<(Pid, Load)>> = Mutex::new(Vec::new());
@@ -43,13 +46,26 @@ impl ReservedProcessor {
         Ok(reservation)
     }
 
-    /// Sets the weight of the machine's session to three times that of another, or back. See autogroups in sched(7).
+    /// Sets the weight of the machine's session to nine times that of another, or back.
     ///
     /// # Errors
     /// The host's kernel has no autogroups, or the machine has stopped.
-    pub fn set_preferred(&self, is_preferred: bool) -> std::io::Result<()> {
-        fs::write(format!("/proc/{}/autogroup", self.0), if is_preferred { "-5" } else { "0" })
+    pub fn set_preferred(&self, is_preferred: bool) -> Result<()> {
+        set_session_niceness(self.0, if is_preferred { -10 } else { 0 })
     }
+}
+
+/// See autogroups in sched(7). A process that has just started is still in the group of this one, until its `setsid`.
+fn set_session_niceness(leader: Pid, niceness: i8) -> Result<()> {
+    let (path, own) = (format!("/proc/{leader}/autogroup"), fs::read_to_string("/proc/self/autogroup")?);
+    wait_until("the machine's session", CONDITION_TIMEOUT, Duration::from_millis(5), || {
+        match fs::read_to_string(&path) {
+            Ok(group) if group == own => PollOutcome::Pending(group),
+            Ok(_) => PollOutcome::Met(()),
+            Err(error) => PollOutcome::Impossible(error.to_string()),
+        }
+    })?;
+    fs::write(&path, niceness.to_string()).context(path)
 }
 
 impl Drop for ReservedProcessor {
@@ -122,6 +138,16 @@ mod tests {
     #[test]
     fn two_remaining_control_planes_get_a_processor_each() {
         assert_eq!(assign(&[ControlPlane, Worker, Worker, ControlPlane], &[0, 1]), [0, 0, 1, 1]);
+    }
+
+    #[test]
+    fn niceness_goes_to_the_session_of_a_process_that_has_just_started() {
+        let Ok(own) = fs::read_to_string("/proc/self/autogroup") else { return };
+        let mut session = Command::new("setpriv").args(["setsid", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
+        set_session_niceness(Pid::from_raw(session.id().try_into().unwrap()), 7).unwrap();
+        assert!(fs::read_to_string(format!("/proc/{}/autogroup", session.id())).unwrap().ends_with("nice 7\n"));
+        assert_eq!(fs::read_to_string("/proc/self/autogroup").unwrap(), own);
+        session.wait().unwrap();
     }
 
     #[test]
