@@ -17,6 +17,30 @@ pub fn resolve_registry_host(name: &str) -> &str {
     if name == "docker.io" { "registry-1.docker.io" } else { name }
 }
 
+/// A URL, or a key of Docker's `config.json`, such as `harbor/team` or `https://index.docker.io/v1/`.
+struct RegistryPath<'a> {
+    scheme: Option<&'a str>,
+    host: &'a str,
+    /// The segments of the path, without the API's version.
+    project: Vec<&'a str>,
+}
+
+impl<'a> RegistryPath<'a> {
+    fn parse(text: &'a str) -> Self {
+        let (scheme, rest) = text.split_once("://").map_or((None, text), |(scheme, rest)| (Some(scheme), rest));
+        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let host = resolve_registry_host(if host == "index.docker.io" { "docker.io" } else { host });
+        let project = path.split('/').skip_while(|it| ["v1", "v2"].contains(it)).filter(|it| !it.is_empty()).collect();
+        RegistryPath { scheme, host, project }
+    }
+}
+
+/// Returns the URL at which the login of this key can be tried. A wildcard has none.
+pub fn find_login_url(key: &str) -> Option<String> {
+    let RegistryPath { scheme, host, project } = RegistryPath::parse(key);
+    (!host.contains('*')).then(|| format!("{}://{host}/v2/{}", scheme.unwrap_or("https"), project.join("/")))
+}
+
 /// The URL of a registry or a mirror. It has no `Debug`, because it may hold a password.
 pub struct RegistryEndpoint {
     /// Without user, password and a final slash.
@@ -30,11 +54,15 @@ pub struct RegistryEndpoint {
 }
 
 impl RegistryEndpoint {
-    /// Parses a URL that may have its login in the setting `registry.credentials`.
+    /// Parses a URL that may have its login in the setting `registry.credentials`. Of the logins for its host, the one
+    /// for its project wins. A login for `https://` is never sent without TLS.
     pub fn with_login(url: &str, settings: &RegistrySettings) -> Self {
         let mut endpoint = RegistryEndpoint::parse(url);
-        let find_host = |url: &str| url.rsplit("://").next().and_then(|rest| rest.split('/').next()).map(str::to_owned);
-        let login = settings.credentials.iter().find(|(registry, _)| find_host(registry) == find_host(&endpoint.url));
+        let own = RegistryPath::parse(&endpoint.url);
+        let logins = settings.credentials.iter().map(|(key, login)| (RegistryPath::parse(key), login));
+        let logins =
+            logins.filter(|(key, _)| key.host == own.host && (key.scheme, own.scheme) != (Some("https"), Some("http")));
+        let login = logins.max_by_key(|(key, _)| own.project.starts_with(&key.project).then_some(key.project.len()));
         endpoint.authorization =
             endpoint.authorization.or(login.map(|(_, login)| format!("Basic {}", STANDARD.encode(login))));
         endpoint
@@ -85,6 +113,18 @@ pub fn parse_retry_after(header: &str, now: UnixSeconds) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use crate::registry::*;
+
+    #[test]
+    fn each_server_gets_the_login_of_its_host_and_project() {
+        let keys = ["https://index.docker.io/v1/", "harbor", "harbor/a", "harbor/b", "https://secure"];
+        let settings =
+            RegistrySettings { credentials: keys.map(|key| (key.into(), key.into())).into(), ..Default::default() };
+        let find = |url: &str| RegistryEndpoint::with_login(url, &settings).authorization;
+        let login = |key| Some(format!("Basic {}", STANDARD.encode(key)));
+        keys.iter().for_each(|key| assert_eq!(find(&find_login_url(key).unwrap()), login(*key), "{key}"));
+        assert_eq!([find("https://harbor/v2/ab"), find("http://harbor/v2/a/x")], [login("harbor"), login("harbor/a")]);
+        assert_eq!([find("http://secure"), find("https://other"), find_login_url("*.example.org")], [None, None, None]);
+    }
 
     #[test]
     fn api_root_has_v2_once() {

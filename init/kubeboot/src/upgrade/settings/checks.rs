@@ -7,6 +7,7 @@ use model::health::HealthCheckResult;
 use model::kubernetes::API_PORT;
 use model::kubernetes::kubeconfig::KUBELET_PATH;
 use model::paths;
+use model::registry::find_login_url;
 use model::settings::revision::effects::{
     build_token_review, find_ineffective_field, judge_token_review, list_reported_fields,
 };
@@ -41,9 +42,9 @@ pub fn check_servers(root: &SystemRoot, settings: &Settings) -> Vec<HealthCheckR
     let proxies = [&settings.egress.http_proxy, &settings.egress.https_proxy].into_iter().flatten();
     let proxies = proxies.map(|url| build_result(name("proxy", url), check_proxy(url)));
     let mirrors = settings.registry.mirrors.values().flatten().map(|url| build_result(name("mirror", url), ping(url)));
-    let registries = settings.registry.credentials.keys().filter(|registry| !registry.contains(['*', '/']));
+    let registries = settings.registry.credentials.keys().filter_map(|key| Some((key, find_login_url(key)?)));
     // A registry itself may be out of reach for good, behind its mirror.
-    let logins = registries.filter_map(|it| Some(HealthCheckResult::new(name("login", it), ping(it).ok()?)));
+    let logins = registries.filter_map(|(key, url)| Some(HealthCheckResult::new(name("login", key), ping(&url).ok()?)));
     proxies.chain(mirrors).chain(logins).collect()
 }
 
