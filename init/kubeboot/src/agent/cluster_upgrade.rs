@@ -236,7 +236,7 @@ impl Participant {
 
     /// The settings may be what keeps this control plane's own API server down. So it takes a revision through another.
     fn follow_lease_elsewhere(&mut self) {
-        if !self.this_node.is_control_plane() || self.this_node.settings.revision.is_none() {
+        if !self.this_node.is_control_plane() {
             return;
         }
         let (root, this_node) = (&self.root, &self.this_node);

@@ -186,7 +186,7 @@ impl Agent<'_> {
             if clock::monotonic() >= next_removal_check {
                 // The settings may be the cause, and another control plane may know of better ones.
                 if self.this_node.is_control_plane()
-                    && self.this_node.settings.revision.is_some()
+                    && !is_new_cluster
                     && let Err(error) = self.follow_rollouts()
                 {
                     warn!("{error}");
