@@ -270,7 +270,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "etcd.extra-args",
         value_type: ValueType::Pairs,
         scope: Scope::ControlPlane,
-        effect: Effect::Restart(&["etcd"]),
+        effect: Effect::Restart(&["etcd", API_SERVER, "kubelet"]),
         expected: "`flag=value`, a flag of etcd",
         default: "none",
         doc: "Further flags of etcd, as `api.extra-args`. etcd's own feature gates go into its flag \
@@ -304,7 +304,7 @@ pub const KEYS: &[SettingKey] = &[
         name: "metrics.listen",
         value_type: ValueType::Text,
         scope: Scope::Node,
-        effect: Effect::Restart(&["kube-proxy", "etcd", CONTROLLER_MANAGER, SCHEDULER]),
+        effect: Effect::Restart(&["kube-proxy", "etcd", API_SERVER, CONTROLLER_MANAGER, SCHEDULER, "kubelet"]),
         expected: "loopback or network",
         default: "loopback",
         doc: "With `network`, Prometheus can scrape the node's address: ports 10257 (controller-manager) and 10259 \

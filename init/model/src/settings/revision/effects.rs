@@ -75,6 +75,11 @@ pub fn list_restarts(running: &RenderContext<'_>, wanted: &Settings) -> BTreeSet
         let Effect::Restart(programs) = key.effect else { continue };
         restarts.extend(programs.iter().filter(|program| program.starts_with("kubeboot-")));
     }
+    // Without its etcd an API server lets each request hang for a minute, and the kubelet makes some before it starts
+    // the new etcd. So all three stop, and start as at a boot.
+    if restarts.contains("etcd") {
+        restarts.extend(["kubelet", "kube-apiserver"]);
+    }
     restarts.retain(|program| *program != "kubeboot-balancer" || !running.is_control_plane());
     restarts
 }
