@@ -84,17 +84,12 @@ fn await_second_address(
     settings: &Settings,
     primary: IpAddr,
 ) -> Result<Option<IpAddr>, CommandError> {
+    let state =
+        "The cluster has admitted it, but it is no node yet. The next attempt takes no further use of its token.";
     let build_error = |reason: String, fix: String| {
-        CommandError {
-        exit: Exit::Preflight,
-        report: ErrorReport {
-            summary: "This machine can't join a dual-stack cluster".to_owned(),
-            reasons: vec![reason],
-            state: "The cluster has admitted it, but it is no node yet. The next attempt takes no further use of its token."
-                .to_owned(),
-            fix: vec![fix],
-        },
-    }
+        let summary = "This machine can't join a dual-stack cluster".to_owned();
+        let report = ErrorReport { summary, reasons: vec![reason], state: state.to_owned(), fix: vec![fix] };
+        CommandError { exit: Exit::Preflight, report }
     };
     let (cluster, other_family) = (&settings.cluster, name_ip_family(!primary.is_ipv4()));
     if cluster.pod_cidr.address.is_ipv4() != primary.is_ipv4() {

@@ -335,8 +335,10 @@ fn save_settings(
         .own_settings
         .iter()
         .try_for_each(|own| node::revision::write_volatile_json(root, paths::OWN_SETTINGS, own))?;
+    // If `kubeboot boot` is repeated, its trial has begun, and the kubelet may run.
+    let is_repeated = files::exists(&root.path(paths::EFFECTIVE_SETTINGS));
     node::revision::save_effective_settings(root, context.settings())?;
-    if let Err(error) = revision::start_trial(root) {
+    if !is_repeated && let Err(error) = revision::start_trial(root) {
         reporter.note(&format!("the cluster's settings get no trial: {error}"));
     }
     Ok(())
