@@ -16,32 +16,64 @@ use crate::volumes::{VolumeFormat, create_user_data_volume};
 use crate::wait::{PollOutcome, await_condition};
 
 /// The scenarios of this file.
-pub const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "Dual stack: pods and Services of a founder and a worker answer by IPv4 and IPv6",
-    requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
-    schedule: Schedule::LongRunsOnly,
-    run: check_dual_stack,
-}];
+pub const SCENARIOS: &[Scenario] = &[
+    define("Dual stack: pods and Services of a founder and a worker answer by IPv4 and IPv6", |env| {
+        check_dual_stack(env, "vxlan", Primary::Ipv4)
+    }),
+    define("Dual stack: WireGuard carries both families", |env| check_dual_stack(env, "wireguard", Primary::Ipv4)),
+    define("Dual stack: IPv6 comes first, with host-gw", |env| check_dual_stack(env, "host-gw", Primary::Ipv6)),
+];
 
 /// The nodes, in the order of their indexes on the network.
 const NODES: [&str; 2] = [FOUNDER, WORKER];
 
-fn check_dual_stack(env: &mut TestEnvironment) -> Result<()> {
+const fn define(name: &'static str, run: fn(&mut TestEnvironment) -> Result<()>) -> Scenario {
+    Scenario {
+        name,
+        requirements: Requirements { machine_count: 2, ..ONE_MACHINE },
+        schedule: Schedule::LongRunsOnly,
+        run,
+    }
+}
+
+/// The family that comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Primary {
+    Ipv4,
+    Ipv6,
+}
+
+impl Primary {
+    fn order<T>(self, [ipv4, ipv6]: [T; 2]) -> [T; 2] {
+        if self == Primary::Ipv4 { [ipv4, ipv6] } else { [ipv6, ipv4] }
+    }
+}
+
+fn check_dual_stack(env: &mut TestEnvironment, backend: &str, primary: Primary) -> Result<()> {
     let (tokens, images) = (ClusterTokens::new(env), env.create_image_volume()?);
     let mut founder_spec = add_network_config(env, join::build_founder_spec(env, &tokens, &images)?)?;
-    // Only the founder has these settings: the worker learns from its grant that it needs a second address.
-    founder_spec.kernel_parameters.extend([
-        "kubeboot.cluster.pod-cidr=10.244.0.0/16,fd00:10:244::/56".to_owned(),
-        "kubeboot.cluster.service-cidr=10.96.0.0/16,fd00:10:96::/112".to_owned(),
-    ]);
-    let worker_spec = add_network_config(env, join::build_worker_spec(env, &tokens, &images)?)?;
+    let mut worker_spec = add_network_config(env, join::build_worker_spec(env, &tokens, &images)?)?;
+    let blocks = [
+        format!("kubeboot.cluster.pod-cidr={}", primary.order(["10.244.0.0/16", "fd00:10:244::/56"]).join(",")),
+        format!("kubeboot.cluster.service-cidr={}", primary.order(["10.96.0.0/16", "fd00:10:96::/112"]).join(",")),
+    ];
+    founder_spec.kernel_parameters.extend(blocks.clone());
+    founder_spec.kernel_parameters.push(format!("kubeboot.network.backend={backend}"));
+    // With IPv4 first, the worker learns from its grant that it needs a second address.
+    if primary == Primary::Ipv6 {
+        let [ipv4, ipv6] = list_machine_addresses(0);
+        // The test's kubectl has only IPv4.
+        founder_spec.kernel_parameters.push(format!("kubeboot.api.extra-sans={ipv4}"));
+        worker_spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.join="));
+        worker_spec.kernel_parameters.extend(blocks.into_iter().chain([format!("kubeboot.join={ipv6}")]));
+    }
     let machine = env.start_machine(founder_spec)?;
     let mut worker = env.start_machine(worker_spec)?;
     let mut founder = env.await_ready(machine)?;
     let kubectl = &founder.kubectl;
     join::await_node_ready(kubectl, WORKER, &*worker)
-        .and_then(|()| check_nodes(kubectl))
-        .and_then(|()| check_pods_and_services(kubectl))
+        .and_then(|()| check_nodes(kubectl, primary))
+        .and_then(|()| check_pods_and_services(kubectl, primary))
         .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
     stop_machines([&mut *worker, &mut *founder.machine])
 }
@@ -72,21 +104,22 @@ ethernets:
     Ok(spec)
 }
 
-fn check_nodes(kubectl: &Kubectl) -> Result<()> {
+fn check_nodes(kubectl: &Kubectl, primary: Primary) -> Result<()> {
     for (index, node) in (0..).zip(NODES) {
         let query = "jsonpath={.status.addresses[?(@.type=='InternalIP')].address}";
-        let (found, expected) = (kubectl.run(&["get", "node", node, "-o", query])?, list_machine_addresses(index));
+        let (found, expected) =
+            (kubectl.run(&["get", "node", node, "-o", query])?, primary.order(list_machine_addresses(index)));
         ensure!(found.split_whitespace().eq(&expected), "{node} has the addresses {found}, expected {expected:?}");
-        get_both_families(kubectl, &format!("node/{node}"), ".spec.podCIDRs[*]")?;
+        get_both_families(kubectl, primary, &format!("node/{node}"), ".spec.podCIDRs[*]")?;
     }
     Ok(())
 }
 
-fn check_pods_and_services(kubectl: &Kubectl) -> Result<()> {
+fn check_pods_and_services(kubectl: &Kubectl, primary: Primary) -> Result<()> {
     workload::start_test_pods(kubectl, &build_test_manifests())?;
     for (node, other) in [(WORKER, FOUNDER), (FOUNDER, WORKER)] {
-        let pod = get_both_families(kubectl, &format!("pod/web-{other}"), ".status.podIPs[*].ip")?;
-        let service = get_both_families(kubectl, &format!("service/web-{other}"), ".spec.clusterIPs[*]")?;
+        let pod = get_both_families(kubectl, primary, &format!("pod/web-{other}"), ".status.podIPs[*].ip")?;
+        let service = get_both_families(kubectl, primary, &format!("service/web-{other}"), ".spec.clusterIPs[*]")?;
         for address in [pod, service].concat() {
             let (client, url) = (format!("web-{node}"), format!("http://{}/", SocketAddr::new(address, 80)));
             // flanneld and kube-proxy learn of a node or an endpoint a moment after it is ready.
@@ -99,13 +132,15 @@ fn check_pods_and_services(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Returns the addresses in a field of an object, which must be one of IPv4 and then one of IPv6. A block counts as its
-/// first address.
-fn get_both_families(kubectl: &Kubectl, object: &str, field: &str) -> Result<[IpAddr; 2]> {
+/// Returns the addresses in a field of an object, which must be one of each family. A block counts as its first
+/// address.
+fn get_both_families(kubectl: &Kubectl, primary: Primary, object: &str, field: &str) -> Result<[IpAddr; 2]> {
     let text = kubectl.run(&["get", object, "-o", &format!("jsonpath={{{field}}}")])?;
     let addresses: Vec<IpAddr> = text.split_whitespace().filter_map(|it| it.split('/').next()?.parse().ok()).collect();
-    let pair = <[IpAddr; 2]>::try_from(addresses).ok().filter(|[first, second]| first.is_ipv4() && second.is_ipv6());
-    pair.with_context(|| format!("{field} of {object} is {text:?}, expected IPv4 and then IPv6"))
+    let pair = <[IpAddr; 2]>::try_from(addresses)
+        .ok()
+        .filter(|pair| pair.map(|address| address.is_ipv4()) == primary.order([true, false]));
+    pair.with_context(|| format!("{field} of {object} is {text:?}, expected both families, {primary:?} first"))
 }
 
 /// Returns manifests with a web server and its Service for each node. busybox listens on both families.
