@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use model::cluster_upgrade::settings::SettingsRollout;
+use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest};
 use model::kubernetes::kubeconfig::KUBELET_PATH;
 use model::kubernetes::kubelet::ASSIGNMENT_FILES;
 use model::paths;
-use model::settings::revision::record::{ChangeKind, ChangeRequest};
 use model::settings::revision::{self as format, Overlay};
 use model::settings::{Role, Settings};
 use model::upgrade::UpgradeOptions;

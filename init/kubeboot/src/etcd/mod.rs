@@ -138,13 +138,21 @@ pub fn update_own_address(root: &SystemRoot, node: &NodeIdentity) -> Result<(), 
     client.send_request(request).map(|_| info!("this machine's member of etcd has the address {} now", node.address))
 }
 
+/// Checks that every voting member answers, and returns them.
+pub fn check_voters(root: &SystemRoot, own: IpAddr) -> Result<Vec<Member>, HostError> {
+    let mut members = EtcdClient::new(root, &format_client_url(own))?.list_members()?;
+    members.retain(|member| !member.is_learner);
+    for member in &members {
+        connect_to_healthy_member(root, &member.client_urls).context(format!("etcd's member {}", member.name))?;
+    }
+    Ok(members)
+}
+
 /// Checks that this control plane may stop: every voting member answers, and the API server beside each other one is
 /// ready.
 pub fn check_other_control_planes(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
     let own = this_node.node.address;
-    let members = EtcdClient::new(root, &format_client_url(own))?.list_members()?;
-    for member in members.iter().filter(|member| !member.is_learner) {
-        connect_to_healthy_member(root, &member.client_urls).context(format!("etcd's member {}", member.name))?;
+    for member in check_voters(root, own)? {
         let addresses =
             member.peer_urls.iter().filter_map(|url| url.strip_prefix("https://")?.parse::<SocketAddr>().ok());
         for address in addresses.filter(|address| address.ip() != own) {

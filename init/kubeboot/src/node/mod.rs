@@ -99,6 +99,11 @@ impl ThisNode {
         ApiClient::from_kubeconfig_with_server(&root.path(SUPER_ADMIN_KUBECONFIG), server)
     }
 
+    /// Asks the API server that this node uses.
+    pub fn is_api_ready(&self, root: &SystemRoot) -> bool {
+        matches!(self.api_client(root).and_then(|api| api.get_text("/readyz")), Ok((200, _)))
+    }
+
     /// Returns the URL of the API server that this node uses.
     pub fn api_server_url(&self) -> String {
         match self.is_control_plane() {

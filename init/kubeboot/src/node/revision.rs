@@ -1,9 +1,9 @@
 //! The node's files about its settings: those in effect, its own, and what the cluster lays over them.
 
+use model::cluster_upgrade::settings::record::{ChangeRequest, RevisionRecord};
 use model::newer_data::ReadError;
 use model::paths;
 use model::settings::Settings;
-use model::settings::revision::record::{ChangeRequest, RevisionRecord};
 use serde::Serialize;
 
 use crate::node::read_json;

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use model::cluster_upgrade::limit_text;
 use model::cluster_upgrade::report::StepProgress;
+use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest, RevisionRecord};
 use model::exit::Exit;
 use model::paths;
+use model::preflight::find_mtu_error;
 use model::settings::Settings;
 use model::settings::revision::Overlay;
 use model::settings::revision::effects::{hold_back_for_boot, needs_trial};
-use model::settings::revision::record::{ChangeKind, ChangeRequest};
 use model::timeline::StepOutcome;
 use model::upgrade::checks::count_pods;
 use model::upgrade::trial::TrialOutcome;
@@ -22,6 +23,7 @@ use tracing::{error, info, warn};
 
 use crate::cluster::maintenance;
 use crate::etcd;
+use crate::machine::facts::{LatencyProbe, gather_facts_with};
 use crate::machine::steps::report_step;
 use crate::node::{ThisNode, revision};
 use crate::reconfigure::watch::Baseline;
@@ -38,6 +40,8 @@ use crate::upgrade::supervisor_channel::read_release_status;
 const TURN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long a mirror or a proxy may fail to answer.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an admin's return waits for room on a full disk.
+const STORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const RETURN_ATTEMPTS: usize = 3;
 
 #[derive(Debug, clap::Args)]
@@ -100,14 +104,17 @@ impl<'a> Change<'a> {
         let (wanted, pending) = self.build_settings(&self.request.overlay)?;
         let was_cut_short = self.request.activity.is_some();
         self.announce("preparing");
-        match self.request.kind {
+        match &self.request.kind {
             ChangeKind::Live if was_cut_short => {
                 self.go_back(&wanted, &self.build_settings(&revision::read_record(self.root)?.overlay)?.0)?;
                 Err(HostError::unexpected("the trial was interrupted, because its program has ended"))
             }
             ChangeKind::Live => self.try_live(&wanted, pending),
             ChangeKind::Boot => self.judge_boot(),
-            ChangeKind::Return => self.return_for_admin(&wanted, pending),
+            ChangeKind::Return(left) if was_cut_short => {
+                self.return_for_admin(left, (&self.build_settings(left)?.0, &wanted), &pending)
+            }
+            ChangeKind::Return(left) => self.return_for_admin(left, (&self.this_node.settings, &wanted), &pending),
         }
     }
 
@@ -125,6 +132,7 @@ impl<'a> Change<'a> {
     fn try_live(&self, wanted: &Settings, pending: Vec<String>) -> Result<(), HostError> {
         let running = &self.this_node.settings;
         let restarts = switch::list_restarts(self.root, &self.this_node, running, wanted)?;
+        self.check_mtu().context("nothing was changed")?;
         let _lock = self.await_turn(&restarts)?;
         if !needs_trial(running, wanted) {
             self.commit(pending, "no program has other files")?;
@@ -155,19 +163,35 @@ impl<'a> Change<'a> {
 
     /// Returns the lock that keeps upgrades and reboots away.
     fn await_turn(&self, restarts: &BTreeSet<&str>) -> Result<impl Sized, HostError> {
-        // A control plane that is down takes nothing from the others.
+        // A program that is down takes nothing from the others. etcd may vote although its API server is down.
         let stops_api = (restarts.contains("etcd") || restarts.contains("kube-apiserver"))
-            && switch::is_api_ready(self.root, &self.this_node);
+            && self.this_node.is_api_ready(self.root);
+        let own_member = [etcd::format_client_url(self.this_node.node.address)];
+        let stops_voter = restarts.contains("etcd") && etcd::connect_to_healthy_member(self.root, &own_member).is_ok();
         let take_turn = || {
             if !read_release_status(self.root)?.is_settled() {
                 return Err(HostError::unexpected("the machine is being upgraded"));
             }
-            stops_api.then(|| etcd::check_other_control_planes(self.root, &self.this_node)).transpose()?;
+            if stops_api {
+                etcd::check_other_control_planes(self.root, &self.this_node)?;
+            } else if stops_voter {
+                etcd::check_voters(self.root, self.this_node.node.address)?;
+            }
             lock_maintenance(self.root)
         };
         Ok(wait::wait_until("the node's turn", TURN_TIMEOUT, Duration::from_secs(2), || {
             take_turn().map_err(|error| error.to_string()).inspect_err(|it| self.announce(&format!("waiting: {it}")))
         })?)
+    }
+
+    /// The boot that puts an MTU into effect sends no large packet, so its trial would pass a wrong one.
+    fn check_mtu(&self) -> Result<(), HostError> {
+        let wanted = self.request.overlay.apply_to(&self.own).map_err(HostError::unexpected)?;
+        if wanted.network.mtu == self.this_node.settings.network.mtu {
+            return Ok(());
+        }
+        let facts = gather_facts_with(self.root, LatencyProbe::NewNodesOnly);
+        find_mtu_error(&facts, &wanted).map_or(Ok(()), |problem| Err(HostError::unexpected(problem)))
     }
 
     /// Refuses what would do harm before a trial could see it.
@@ -195,8 +219,10 @@ impl<'a> Change<'a> {
     /// A boot renders everything from the stored settings, so it is the last resort.
     fn go_back(&self, from: &Settings, to: &Settings) -> Result<(), HostError> {
         self.announce("going back to the last good settings");
+        // A control plane that joins may have got its vote, and with it further static pods.
+        let this_node = ThisNode::load(self.root).unwrap_or_else(|_| self.this_node.clone());
         let switch =
-            |_| switch::switch_settings(self.root, &self.this_node, (from, to), true).inspect_err(|it| warn!("{it}"));
+            |_| switch::switch_settings(self.root, &this_node, (from, to), true).inspect_err(|it| warn!("{it}"));
         if (0..RETURN_ATTEMPTS).map(switch).any(|result| result.is_ok()) {
             return Ok(());
         }
@@ -207,17 +233,22 @@ impl<'a> Change<'a> {
         let _lock = lock_maintenance(self.root).ok();
         let record = revision::read_record(self.root)?;
         let baseline = Baseline::of_booted_node(&self.this_node, record.pending.is_some());
-        let reason = match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
-            TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
-            // No value that waits for a boot disturbs the surroundings, so the next boot tries again.
-            TrialOutcome::Unclear(_) if record.pending.is_some() => return Ok(()),
-            TrialOutcome::Failed(reason) | TrialOutcome::Unclear(reason) => reason,
-        };
+        let (reason, is_at_fault) =
+            match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
+                TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
+                // No value that waits for a boot disturbs the surroundings, so the next boot tries again.
+                TrialOutcome::Unclear(_) if record.pending.is_some() => return Ok(()),
+                // A new machine does without the revision, until a lease gives it another trial.
+                TrialOutcome::Unclear(reason) => (reason, false),
+                TrialOutcome::Failed(reason) => (reason, true),
+            };
         let fallback = record.pending.map_or(record.overlay, |pending| pending.fallback);
         let (settings, pending) = self.build_settings(&fallback)?;
         let stored = revision::update_record(self.root, |record| {
             (record.overlay, record.pending) = (fallback, None);
-            record.reject(self.request.overlay.digest, &limit_text(&reason));
+            if is_at_fault {
+                record.reject(self.request.overlay.digest, &limit_text(&reason));
+            }
         });
         match stored.is_err() || pending.is_empty() {
             true => self.go_back(&self.this_node.settings, &settings)?,
@@ -226,15 +257,25 @@ impl<'a> Change<'a> {
         Err(HostError::unexpected(reason))
     }
 
-    /// The record comes first, so that a boot ends the return if nothing else does.
-    fn return_for_admin(&self, wanted: &Settings, pending: Vec<String>) -> Result<(), HostError> {
-        revision::update_record(self.root, |record| {
-            record.reject(record.overlay.digest, "an admin has taken the revision back on this machine");
-            record.commit(self.request.overlay.clone(), pending);
-            record.previous = Overlay::default();
-        })?;
-        self.go_back(&self.this_node.settings, wanted)?;
+    /// The record comes first, so that a boot ends the return if nothing else does. On a full disk it comes later, and
+    /// until then the request keeps the cluster from bringing the revision back.
+    fn return_for_admin(
+        &self,
+        left: &Overlay,
+        (from, to): (&Settings, &Settings),
+        pending: &[String],
+    ) -> Result<(), HostError> {
+        let take_back =
+            |record: &mut RevisionRecord| record.take_back(left, self.request.overlay.clone(), pending.into());
+        let store = || revision::update_record(self.root, take_back).map_err(|error| error.to_string());
+        let is_stored = store().is_ok();
+        self.go_back(from, to)?;
         report_step(self.root, "settings: rolled back by an admin", StepOutcome::Done, Duration::ZERO);
+        if !is_stored {
+            wait::wait_until("the return to be stored", STORE_TIMEOUT, Duration::from_secs(5), || {
+                store().inspect_err(|error| self.announce(&format!("gone back, but only until a reboot: {error}")))
+            })?;
+        }
         Ok(())
     }
 }

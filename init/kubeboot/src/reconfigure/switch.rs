@@ -17,10 +17,9 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::files::directory_removal::remove_tree;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, systemd};
-use crate::upgrade::processes::stop_processes;
+use crate::upgrade::processes::stop_static_pods;
 
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-const STOP_GRACE: Duration = Duration::from_secs(8);
 /// The units in the order of their restart, and whether it is waited for. The others wait for an API server.
 const UNITS: [(&str, bool); 6] = [
     ("kubeboot-firewall", true),
@@ -59,17 +58,13 @@ pub(super) fn switch_settings(
     sysctls::apply_sysctls(root, &to.programs.sysctls).iter().for_each(|problem| warn!("{problem}"));
     // A kubelet replaces a static pod by itself, but only if it has reached an API server since its start.
     let pods: Vec<&str> = POD_NAMES.into_iter().filter(|name| restarts.contains(name)).collect();
-    let stops_pods = !pods.is_empty() && (is_return || restarts.contains("kubelet") || !is_api_ready(root, this_node));
+    let stops_pods = !pods.is_empty() && (is_return || restarts.contains("kubelet") || !this_node.is_api_ready(root));
     if stops_pods {
         restarts.insert("kubelet");
         systemd::stop_units(&["kubelet"], RESTART_TIMEOUT)?;
     }
-    let written = write_files(root, &changed, from).and_then(|()| {
-        // etcd stops last, and hands its leadership to another member when it does.
-        let (etcd, clients): (Vec<&str>, Vec<&str>) = pods.iter().filter(|_| stops_pods).partition(|it| **it == "etcd");
-        let stop = |names: Vec<&str>| stop_processes(root, STOP_GRACE, |it| names.contains(&it.program.as_str()));
-        Ok(stop(clients).and_then(|()| stop(etcd))?)
-    });
+    let stopped = if stops_pods { &pods[..] } else { &[] };
+    let written = write_files(root, &changed, from).and_then(|()| Ok(stop_static_pods(root, stopped)?));
     for (unit, waits) in UNITS.into_iter().filter(|(unit, _)| restarts.contains(unit)) {
         systemd::restart_units(&[unit], waits.then_some(RESTART_TIMEOUT)).context(format!("{unit} does not start"))?;
     }
@@ -77,10 +72,6 @@ pub(super) fn switch_settings(
         renewal::renew_node_files(root, &changed)?;
     }
     written
-}
-
-pub(super) fn is_api_ready(root: &SystemRoot, this_node: &ThisNode) -> bool {
-    matches!(this_node.api_client(root).and_then(|api| api.get_text("/readyz")), Ok((200, _)))
 }
 
 fn write_files(root: &SystemRoot, this_node: &ThisNode, from: &Settings) -> Result<(), HostError> {

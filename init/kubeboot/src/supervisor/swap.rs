@@ -24,12 +24,10 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process, systemd, wait};
 use crate::upgrade::observer::{TrialObserver, read_last_message};
-use crate::upgrade::processes::{list_release_processes, stop_processes};
+use crate::upgrade::processes::{STOP_GRACE, list_release_processes, stop_processes, stop_static_pods};
 
 /// The limit of one attempt at a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a program of a pod may take to end. CoreDNS keeps answering for 5 s.
-const STOP_GRACE: Duration = Duration::from_secs(8);
 const KUBELET_HEALTH_PORT: u16 = 10248;
 
 impl Supervisor {
@@ -196,18 +194,14 @@ fn replace_static_pods(root: &SystemRoot, is_minor_step: bool) -> Result<(), Hos
     }
     let replaced = systemd::stop_units(&["kubelet"], STEP_TIMEOUT).map_err(HostError::from).and_then(|()| {
         render_with_release(&["render", "--static-pods"])?;
-        // etcd stops last, and hands its leadership to another member when it does.
-        let (etcd, clients) = POD_NAMES.split_at(1);
-        let stop =
-            |names: &[&str]| stop_processes(root, STOP_GRACE, |process| names.contains(&process.program.as_str()));
-        Ok(stop(clients).and_then(|()| stop(etcd))?)
+        Ok(stop_static_pods(root, &POD_NAMES)?)
     });
     systemd::restart_unit("kubelet", STEP_TIMEOUT)?;
     replaced
 }
 
 pub(super) fn is_api_ready(root: &SystemRoot) -> bool {
-    matches!(ThisNode::load(root).and_then(|node| Ok(node.api_client(root)?.get_text("/readyz")?)), Ok((200, _)))
+    ThisNode::load(root).is_ok_and(|node| node.is_api_ready(root))
 }
 
 /// The kubelet restarts the container in its pod, from the active release. A deleted pod could move to another node,

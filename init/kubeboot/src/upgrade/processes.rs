@@ -15,6 +15,9 @@ use crate::sys::files;
 use crate::sys::root::SystemRoot;
 use crate::sys::wait::{self, TimeoutError};
 
+/// How long a program of a pod may take to end. CoreDNS keeps answering for 5 s.
+pub const STOP_GRACE: Duration = Duration::from_secs(8);
+
 pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
     let read_device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
     let list = |folder| files::list_directory(&root.path(folder)).unwrap_or_default().into_iter();
@@ -36,6 +39,13 @@ pub fn list_release_processes(root: &SystemRoot) -> Vec<ReleaseProcess> {
         Some(ReleaseProcess { pid, program, mount, is_from_active_release: Some(device) == active })
     };
     list("/proc").filter_map(describe).collect()
+}
+
+/// etcd stops last, and hands its leadership to another member when it does.
+pub fn stop_static_pods(root: &SystemRoot, names: &[&str]) -> Result<(), TimeoutError> {
+    let (etcd, clients): (Vec<&str>, Vec<&str>) = names.iter().partition(|name| **name == "etcd");
+    let stop = |names: Vec<&str>| stop_processes(root, STOP_GRACE, |it| names.contains(&it.program.as_str()));
+    stop(clients).and_then(|()| stop(etcd))
 }
 
 /// Asks processes to end, and kills those that still run after `grace`.

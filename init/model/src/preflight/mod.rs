@@ -82,6 +82,13 @@ pub struct CheckContext<'a> {
     pub role: Role,
 }
 
+/// Returns why pods could not work with the MTU of these settings.
+pub fn find_mtu_error(facts: &Facts, settings: &Settings) -> Option<String> {
+    let context = CheckContext { facts, settings, role: Role::Worker };
+    let CheckOutcome::Findings(findings) = network::check_mtu(&context) else { return None };
+    findings.into_iter().find(|finding| finding.severity == Severity::Error).map(|finding| finding.problem)
+}
+
 const ALL_ROLES: &[Role] = &[Role::Init, Role::ControlPlane, Role::Worker];
 const CONTROL_PLANE_ROLES: &[Role] = &[Role::Init, Role::ControlPlane];
 

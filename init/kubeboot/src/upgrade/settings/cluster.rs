@@ -9,7 +9,7 @@ use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
 use model::cluster_upgrade::settings::{self, access};
 use model::settings::SettingError;
-use model::settings::revision::{Overlay, Revision};
+use model::settings::revision::{Overlay, Revision, derive_secret_version};
 use model::upgrade::UpgradeOptions;
 use serde_json::Value;
 
@@ -40,7 +40,7 @@ pub enum RevisionError {
 pub fn read_logins(api: &ApiClient, name: &str) -> Result<(String, BTreeMap<String, String>), RevisionError> {
     let secret = api.get_optional(&format!("{SECRETS_PATH}/{name}"))?.unwrap_or_default();
     let logins = Overlay::parse_logins(&secret).ok_or_else(|| RevisionError::Secret(name.to_owned()))?;
-    Ok((secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(), logins))
+    Ok((derive_secret_version(&secret), logins))
 }
 
 /// A text that the cluster has adopted stays valid, whatever the validator of a later release thinks of it.

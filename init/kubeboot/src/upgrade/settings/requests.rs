@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use model::cluster_upgrade::UpgradeLease;
 use model::cluster_upgrade::report::StepProgress;
+use model::cluster_upgrade::settings::record::{Attempt, ChangeKind, ChangeRequest};
 use model::cluster_upgrade::settings::{SettingsReport, SettingsRollout};
 use model::paths;
 use model::settings::revision::Overlay;
-use model::settings::revision::record::{Attempt, ChangeKind, ChangeRequest};
 use model::upgrade::UpgradeOptions;
 
 use crate::api_client::ApiClient;
@@ -47,6 +47,10 @@ pub fn build_report(root: &SystemRoot, this_node: &ThisNode) -> Option<SettingsR
 pub fn request_change(root: &SystemRoot, lease: Option<u64>, request: &ChangeRequest) -> Result<(), HostError> {
     let attempt = Attempt { lease, digest: request.overlay.digest, outcome: None };
     revision::update_record(root, |record| record.attempt = Some(attempt))?;
+    start_change(root, request)
+}
+
+fn start_change(root: &SystemRoot, request: &ChangeRequest) -> Result<(), HostError> {
     revision::write_volatile_json(root, paths::REVISION_REQUEST, request)?;
     start_unit(root).inspect_err(|_| _ = files::remove_file(&root.path(paths::REVISION_REQUEST)))
 }
@@ -127,10 +131,10 @@ pub fn request_return(root: &SystemRoot) -> Result<bool, HostError> {
         return Ok(false);
     }
     let request = ChangeRequest {
-        kind: ChangeKind::Return,
+        kind: ChangeKind::Return(record.overlay),
         overlay: record.previous,
         options: UpgradeOptions::DEFAULT,
         activity: None,
     };
-    request_change(root, None, &request).map(|()| true)
+    start_change(root, &request).map(|()| true)
 }

@@ -13,10 +13,9 @@ use crate::hex::encode_hex;
 use crate::kubernetes::addons::build_control_plane_labels;
 use crate::kubernetes::kubelet::{is_restricted_label, parse_taint};
 use crate::settings::Settings;
-use crate::settings::revision::Revision;
+use crate::settings::revision::{DIGEST_LABEL, Revision};
 
 const RECORD_ANNOTATION: &str = "kubeboot.local/marks";
-pub const DIGEST_LABEL: &str = "node-restriction.kubernetes.io/kubeboot-marks";
 /// The most bytes of first labels, and of first taints, that fit into a node's report.
 const MAX_REPORTED_LENGTH: usize = 2000;
 

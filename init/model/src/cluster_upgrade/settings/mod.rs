@@ -8,6 +8,7 @@ pub mod access;
 pub mod diff;
 pub mod marks;
 pub mod order;
+pub mod record;
 pub mod view;
 
 use std::collections::BTreeMap;
@@ -20,10 +21,10 @@ use crate::certificates::UnixSeconds;
 use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::order::NodeStep;
 use crate::cluster_upgrade::settings::marks::NodeMarks;
+use crate::cluster_upgrade::settings::record::RevisionRecord;
 use crate::cluster_upgrade::{NodeFailure, UpgradeState, limit_text};
 use crate::release::manifest::Digest;
 use crate::settings::Settings;
-use crate::settings::revision::record::RevisionRecord;
 use crate::settings::revision::{self, Revision};
 use crate::slots::LaterFields;
 use crate::upgrade::UpgradeOptions;
@@ -37,6 +38,9 @@ pub struct SettingsRollout {
     pub revision: Revision,
     /// The last revision before it that was rolled out; after a rollback the same one.
     pub last_good: Revision,
+    /// The last good text before this one, if `last_good` has the same text with other Secrets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    earlier_text: Option<String>,
     /// The number of the event that started it.
     pub number: u64,
     pub options: UpgradeOptions,
@@ -124,6 +128,9 @@ impl UpgradeState {
         let (by, options) = requester.unwrap_or(("a change of the ConfigMap", options));
         let number =
             self.record_event(now, &format!("revision {} of the settings is requested by {by}", revision.abbreviate()));
+        let same_text = self.settings.as_ref().filter(|earlier| earlier.revision.text == revision.text);
+        let earlier_text = same_text.and_then(|_| self.find_rollback_text()).map(str::to_owned);
+        let overridden = same_text.filter(|_| requester.is_none()).map(|it| it.overridden.clone()).unwrap_or_default();
         let (number, is_rolled_out, last_good, proven) = match self.settings.take() {
             Some(same) if is_same => (same.number, same.is_rolled_out, same.last_good, same.proven),
             // The admin has fled from the earlier one.
@@ -132,6 +139,7 @@ impl UpgradeState {
             None => (number, false, Revision::empty(), Vec::new()),
         };
         self.settings = Some(SettingsRollout {
+            earlier_text: earlier_text.filter(|_| last_good.text == revision.text),
             revision,
             last_good,
             number,
@@ -140,7 +148,7 @@ impl UpgradeState {
             is_rolled_out,
             proven,
             failure: None,
-            overridden: BTreeMap::new(),
+            overridden,
             later_fields: LaterFields::new(),
         });
     }
@@ -158,7 +166,8 @@ impl UpgradeState {
         match (&self.settings, &self.settings_problem) {
             (None, problem) => problem.as_ref().map(|_| ""),
             (Some(rollout), Some(_)) => Some(&rollout.find_settled_revision().text),
-            (Some(it), None) => (it.last_good.text != it.revision.text).then_some(&it.last_good.text),
+            (Some(it), None) if it.last_good.text == it.revision.text => it.earlier_text.as_deref(),
+            (Some(it), None) => Some(&it.last_good.text),
         }
     }
 

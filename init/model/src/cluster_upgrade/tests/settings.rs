@@ -85,6 +85,23 @@ fn no_machine_joins_with_a_revision_that_was_rolled_back() {
 }
 
 #[test]
+fn changed_secret_keeps_the_overrides_and_the_text_to_roll_back_to() {
+    let mut cluster = Cluster::with_settings();
+    for text in [MAX_PODS, "registry.credentials-secret = 'logins'"] {
+        cluster.apply(text);
+        cluster.run(9);
+    }
+    cluster.object.state.settings.as_mut().unwrap().overridden.insert("a6".into(), "broken".into());
+    for version in ["2", "3"] {
+        let mut revision = cluster.object.state.settings.as_ref().unwrap().revision.clone();
+        revision.set_secret_versions(|_| Ok::<_, ()>(version.to_owned())).unwrap();
+        cluster.object.state.adopt_revision(revision, None, UpgradeOptions::DEFAULT, cluster.now);
+        assert_eq!(cluster.run(9), "cp0 cp1 cp2 a3 a4+a5");
+        assert_eq!(cluster.object.state.find_rollback_text(), Some(MAX_PODS));
+    }
+}
+
+#[test]
 fn control_plane_that_is_down_gets_the_revision_first_and_a_worker_catches_up() {
     let mut cluster = Cluster::with_settings();
     (cluster.nodes[1].is_ready, cluster.nodes[6].is_ready) = (false, false);

@@ -2,14 +2,13 @@
 //!
 //! 1. [`Revision::parse`] validates the text, and splits it into parts for all nodes or for some.
 //! 2. The parts that select a node make its [`Overlay`], which is laid over the settings of its first boot.
-//! 3. [`effects`] says what a running node has to do for other settings, and [`record`] what it stores.
+//! 3. [`effects`] says what a running node has to do for other settings.
 //!
-//! [`crate::cluster_upgrade::settings`] orders the nodes.
+//! [`crate::cluster_upgrade::settings`] orders the nodes, and has what each of them stores.
 
 pub mod effects;
 mod overlay;
 mod parser;
-pub mod record;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +26,8 @@ use crate::settings::{Role, Settings};
 
 /// What a node must support to take a revision of this release. A release that adds a key raises it.
 pub const FORMAT: u32 = 1;
+/// The label of a Node that vouches for the record of the labels and taints that it has from a revision.
+pub const DIGEST_LABEL: &str = "node-restriction.kubernetes.io/kubeboot-marks";
 /// The longest text, in bytes. The cluster's upgrade object holds two revisions.
 pub const MAX_TEXT_LENGTH: usize = 64 << 10;
 
@@ -54,6 +55,11 @@ pub struct Part {
 
 fn hash_json(value: &Value) -> Digest {
     Digest(Sha256::digest(value.to_string()).into())
+}
+
+/// Returns a version that only other data changes. Every node reads it, so the Secret's random UID salts it.
+pub fn derive_secret_version(secret: &Value) -> String {
+    hash_json(&json!([secret["metadata"]["uid"], secret["data"]])).abbreviate()
 }
 
 impl Part {

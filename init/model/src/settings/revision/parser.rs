@@ -2,10 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster_upgrade::settings::marks::DIGEST_LABEL;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Effect, URL_KEYS};
 use crate::settings::pinned::flatten_settings;
-use crate::settings::revision::{FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
+use crate::settings::revision::{DIGEST_LABEL, FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
 use crate::settings::validate::limit_errors;
 use crate::settings::{
     Fragment, InputValue, Inputs, Origin, SettingError, Source, quote_input, syntax, validate_inputs,

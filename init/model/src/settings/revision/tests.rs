@@ -5,12 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use serde_json::json;
 
-use crate::cluster_upgrade::report::StepProgress;
 use crate::kubernetes::sample;
 use crate::settings::Settings;
 use crate::settings::keys::{Effect, KEYS};
 use crate::settings::revision::effects::*;
-use crate::settings::revision::record::{Attempt, RevisionRecord};
 use crate::settings::revision::*;
 
 const TEXT: &str = "kubelet.config = {maxPods = 200, podPidsLimit = 100}
@@ -135,25 +133,12 @@ fn values_that_need_a_boot_wait_for_it() {
 }
 
 #[test]
-fn record_keeps_the_last_overlay_that_was_wholly_in_effect() {
-    let [first, second, third] = [1, 2, 3].map(|it| build_overlay(&format!("kubelet.config.maxPods = {it}"), "a", &[]));
-    let mut record = RevisionRecord::default();
-    record.commit(first.clone(), Vec::new());
-    [&second, &third].into_iter().for_each(|overlay| record.commit(overlay.clone(), vec!["network.mtu".into()]));
-    assert_eq!((&record.previous, &record.pending.as_ref().unwrap().fallback), (&second, &first));
-    record.commit(third, Vec::new());
-    assert_eq!((&record.previous, &record.pending), (&second, &None));
-    record.attempt = Some(Attempt { lease: Some(7), digest: None, outcome: None });
-    assert!(matches!(record.judge_step(7), Some(StepProgress::Failed(reason)) if reason.contains("interrupted")));
-    assert_eq!(record.judge_step(8), None);
-}
-
-#[test]
-fn record_keeps_each_rejection_until_the_cluster_has_heard_it() {
-    let (mut record, [first, second]) = (RevisionRecord::default(), [1, 2].map(|it| Some(Digest([it; 32]))));
-    record.reject(second, "harmful");
-    record.reject(first, "not better");
-    assert_eq!((record.take_rejection(second), record.take_rejection(second)), (Some("harmful".into()), None));
+fn version_of_a_secret_depends_on_its_data_and_its_uid_only() {
+    let derive = |uid, version, data| {
+        derive_secret_version(&json!({"metadata": {"uid": uid, "resourceVersion": version}, "data": data}))
+    };
+    assert_eq!(derive("a", "1", "x"), derive("a", "2", "x"));
+    assert!(![derive("a", "1", "y"), derive("b", "1", "x")].contains(&derive("a", "1", "x")));
 }
 
 #[test]

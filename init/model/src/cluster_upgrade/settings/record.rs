@@ -56,15 +56,15 @@ pub struct ChangeRequest {
     pub activity: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ChangeKind {
     /// The running node tries the overlay.
     Live,
     /// The machine has booted with the overlay, which has had no trial here.
     Boot,
-    /// An admin wants the overlay back, without a trial.
-    Return,
+    /// An admin wants the overlay back in place of this one, without a trial.
+    Return(Overlay),
 }
 
 impl Default for RevisionRecord {
@@ -87,6 +87,13 @@ impl RevisionRecord {
         if before != self.overlay {
             self.previous = before;
         }
+    }
+
+    /// Notes an admin's return from the overlay `left`. The next one leads to the settings of the first boot.
+    pub fn take_back(&mut self, left: &Overlay, overlay: Overlay, pending: Vec<String>) {
+        self.reject(left.digest, "an admin has taken the revision back on this machine");
+        self.commit(overlay, pending);
+        (self.previous, self.attempt) = (Overlay::default(), None);
     }
 
     /// Notes how the latest change has ended.
@@ -118,5 +125,46 @@ impl RevisionRecord {
     /// Returns why the machine has left this overlay. It says so once, so that an admin can let it try again.
     pub fn take_rejection(&mut self, digest: Option<Digest>) -> Option<String> {
         self.rejected.extract_if(.., |(rejected, _)| *rejected == digest).next().map(|(_, reason)| reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::revision::Revision;
+
+    fn build_overlay(max_pods: u32) -> Overlay {
+        Revision::parse(&format!("kubelet.config.maxPods = {max_pods}")).unwrap().build_overlay(&[0], false)
+    }
+
+    #[test]
+    fn record_keeps_the_last_overlay_that_was_wholly_in_effect() {
+        let [first, second, third] = [1, 2, 3].map(build_overlay);
+        let mut record = RevisionRecord::default();
+        record.commit(first.clone(), Vec::new());
+        [&second, &third].into_iter().for_each(|overlay| record.commit(overlay.clone(), vec!["network.mtu".into()]));
+        assert_eq!((&record.previous, &record.pending.as_ref().unwrap().fallback), (&second, &first));
+        record.commit(third, Vec::new());
+        assert_eq!((&record.previous, &record.pending), (&second, &None));
+        record.attempt = Some(Attempt { lease: Some(7), digest: None, outcome: None });
+        assert!(matches!(record.judge_step(7), Some(StepProgress::Failed(reason)) if reason.contains("interrupted")));
+        assert_eq!(record.judge_step(8), None);
+    }
+
+    #[test]
+    fn record_keeps_each_rejection_until_the_cluster_has_heard_it() {
+        let (mut record, [first, second]) = (RevisionRecord::default(), [1, 2].map(|it| Some(Digest([it; 32]))));
+        record.reject(second, "harmful");
+        record.reject(first, "not better");
+        assert_eq!((record.take_rejection(second), record.take_rejection(second)), (Some("harmful".into()), None));
+    }
+
+    #[test]
+    fn repeated_return_rejects_only_the_overlay_that_was_left() {
+        let (mut record, [good, bad]) = (RevisionRecord::default(), [1, 2].map(build_overlay));
+        [&good, &bad].into_iter().for_each(|overlay| record.commit(overlay.clone(), Vec::new()));
+        (0..2).for_each(|_| record.take_back(&bad, good.clone(), Vec::new()));
+        assert_eq!(record.rejected.iter().map(|it| it.0).collect::<Vec<_>>(), [bad.digest]);
+        assert_eq!((record.overlay, record.previous), (good, Overlay::default()));
     }
 }
