@@ -14,10 +14,11 @@ use crate::node::ThisNode;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, wait};
-use crate::upgrade::observer::TrialObserver;
+use crate::upgrade::observer::{NO_ROOM, TrialObserver};
 use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::settings::checks::{check_effects, check_restart};
 
+const NEW_POD: &str = "new-pod";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a check must fail before a trial to count as broken before.
 const BASELINE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -35,6 +36,7 @@ pub(super) struct Baseline {
     /// The programs that must start again, and the processes from before.
     restarts: Vec<&'static str>,
     processes: Vec<ReleaseProcess>,
+    is_after_boot: bool,
     /// Whether all other settings have had their trial here. An issuer that is down then says nothing about these.
     is_only_about_kubelet: bool,
 }
@@ -60,22 +62,31 @@ impl Baseline {
             ineffective,
             restarts: programs,
             processes: list_release_processes(root),
-            is_only_about_kubelet: false,
+            ..Baseline::default()
         })
     }
 
-    /// What must work on any node that has just booted. It is Ready only with a network plugin.
+    /// What must work on any node that has just booted. It is Ready, and starts pods, only with a network plugin.
     pub(super) fn of_booted_node(this_node: &ThisNode, is_only_about_kubelet: bool) -> Self {
         let expected = this_node.expected_state(String::new());
         let programs = list_programs(&expected).into_iter().map(|program| format!("program/{program}"));
-        let checks = ["api"].into_iter().chain(expected.has_flannel.then_some("kubelet")).map(str::to_owned);
-        Baseline { passing: programs.chain(checks).collect(), is_only_about_kubelet, ..Baseline::default() }
+        let checks = if expected.has_flannel { &["api", "kubelet", NEW_POD][..] } else { &["api"] };
+        let checks = checks.iter().copied().map(str::to_owned);
+        Baseline {
+            passing: programs.chain(checks).collect(),
+            is_after_boot: true,
+            is_only_about_kubelet,
+            ..Baseline::default()
+        }
     }
 
     fn observe_node(&self, root: &SystemRoot, observer: &mut TrialObserver) -> Observation {
         let (results, processes) = (observer.run_checks(), list_release_processes(root));
         let restarted = self.restarts.iter().map(|program| check_restart(root, program, [&self.processes, &processes]));
-        let failures = restarted.filter(|result| !result.pass).chain(find_failures(&self.passing, &results)).collect();
+        let mut failures: Vec<_> =
+            restarted.filter(|result| !result.pass).chain(find_failures(&self.passing, &results)).collect();
+        // After a boot, the node's own pods may have filled it.
+        failures.retain(|failure| !(self.is_after_boot && failure.check == NEW_POD && failure.observed == NO_ROOM));
         let has_api = results.iter().any(|result| result.check == "api" && result.pass);
         let mut crashes = observer.collect_crashes();
         crashes.retain(|crash| {

@@ -27,6 +27,8 @@ use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::scheduled_pod::ScheduledPod;
 use crate::upgrade::surroundings;
 
+/// What the check `new-pod` says if it can't run.
+pub const NO_ROOM: &str = "the node has no room for the probe pod";
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Observes the node under one release.
@@ -107,7 +109,7 @@ impl TrialObserver {
             self.probe_pod = ProbePod::start(&self.root, &self.this_node.settings).ok();
         }
         if self.probe_pod.is_none() {
-            results.push(HealthCheckResult::new("new-pod", Err("the node has no room for the probe pod".to_owned())));
+            results.push(HealthCheckResult::new("new-pod", Err(NO_ROOM.to_owned())));
         }
         // A user's own network plugin is not part of the release.
         results.extend(
