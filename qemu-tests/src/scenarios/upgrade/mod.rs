@@ -214,6 +214,11 @@ pub const SCENARIOS: &[Scenario] = &[
         3,
         settings::lifecycle::check_lifecycle,
     ),
+    define_rollouts(
+        "Settings: a control plane joins with the revision, and a changed Secret is a new one",
+        3,
+        settings::control_planes::check_growth,
+    ),
 ];
 
 /// Reports every failed case of a scenario, because starting its machines again takes minutes.

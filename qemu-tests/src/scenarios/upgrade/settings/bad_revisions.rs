@@ -76,6 +76,7 @@ fn list_harmful_revisions() -> Vec<HarmfulRevision> {
     vec![
         for_all("a wrong mirror", &mirror, "mirror|10.77.0.1:9"),
         for_all("a dead proxy", &format!("https-proxy = 'http://{closed_port}'"), "proxy|10.77.0.1:9"),
+        for_all("too large packets", "network.mtu = 9000", "1500 bytes at most"),
         for_workers("an unknown sysctl", "kernel.sysctls.'vm.no_such_value' = '1'", "no_such_value"),
         for_workers("an unknown module", "kernel.modules = ['no_such_module']", "no_such_module"),
         for_all("a crashing kubelet", CRASHING_KUBELET, "kubelet"),

@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use base64::Engine as _;
 use image_builder::qemu::create_secret_file;
 use model::token::NodeRole;
 use serde_json::{Value, json};
@@ -77,7 +76,7 @@ fn check_sign_in(cluster: &UpgradeCluster, dex: &Dex) -> Result<()> {
 /// One revision has all further keys, because each restart of the API server takes a minute.
 fn check_further_keys(cluster: &mut UpgradeCluster, text: &str, private: &Mirror) -> Result<()> {
     let first_sysctls = query_node(cluster, WORKER, READ_SYSCTLS)?;
-    create_registry_secret(cluster, private)?;
+    private.store_login(cluster, CREDENTIALS)?;
     roll_out(cluster, &(text.to_owned() + &render_part(&[WORKER], WORKER_KEYS)))?;
     let mut results = programs::check_programs(cluster);
     results.extend([
@@ -104,16 +103,6 @@ fn check_sysctls(cluster: &UpgradeCluster, node: &str, expected: &str) -> Result
 
 fn await_label_and_taint(cluster: &UpgradeCluster, expected: &str) -> Result<()> {
     await_node(cluster, WORKER, LABEL_AND_TAINT, |found| found == expected).map(drop)
-}
-
-fn create_registry_secret(cluster: &UpgradeCluster, private: &Mirror) -> Result<()> {
-    let config =
-        json!({"auths": {&private.host: {"auth": base64::engine::general_purpose::STANDARD.encode(CREDENTIALS)}}});
-    let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "private-registry", "namespace": "kubeboot-system"},
-        "type": "kubernetes.io/dockerconfigjson", "stringData": {".dockerconfigjson": config.to_string()},
-    });
-    cluster.kubectl.apply(&secret.to_string())
 }
 
 fn check_cannot_read_secret(cluster: &UpgradeCluster, node: &str) -> Result<()> {

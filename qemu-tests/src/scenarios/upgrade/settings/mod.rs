@@ -1,6 +1,7 @@
 //! Revisions of the cluster's settings. This file has what their scenarios share.
 
 pub(super) mod bad_revisions;
+pub(super) mod control_planes;
 mod dex;
 pub(super) mod keys;
 pub(super) mod lifecycle;
@@ -12,6 +13,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
 use model::timeline::EventKind;
 use serde_json::json;
 
@@ -161,6 +163,17 @@ impl Mirror {
 
     pub(super) fn render_setting(&self) -> String {
         format!("registry.mirrors.\"{}\" = [\"http://{}\"]\n", self.host, self.address)
+    }
+
+    /// Creates or changes the Secret `private-registry`.
+    fn store_login(&self, cluster: &UpgradeCluster, credentials: &str) -> Result<()> {
+        let config =
+            json!({"auths": {&self.host: {"auth": base64::engine::general_purpose::STANDARD.encode(credentials)}}});
+        let secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "private-registry", "namespace": "kubeboot-system"},
+            "type": "kubernetes.io/dockerconfigjson", "stringData": {".dockerconfigjson": config.to_string()},
+        });
+        cluster.kubectl.apply(&secret.to_string())
     }
 
     /// Returns the manifest of the pod `pulled`, which starts only if this registry answers its node.

@@ -81,7 +81,7 @@ fn check_control_planes_only(cluster: &mut UpgradeCluster) -> Result<()> {
 /// A flag names a file that is lost after its trial, so that API server no longer starts.
 fn check_cure(cluster: &mut UpgradeCluster) -> Result<()> {
     let (node, file) = (CONTROL_PLANES[2], "/var/log/kubernetes/tracing.yaml");
-    let config = "{apiVersion: apiserver.config.k8s.io/v1, kind: TracingConfiguration}";
+    let config = "apiVersion: apiserver.config.k8s.io/v1\nkind: TracingConfiguration";
     query_node(cluster, node, &format!("echo '{config}' >{file}"))?;
     let others = format!("{MAX_PODS}scheduler.extra-args.kube-api-burst = \"123\"\n");
     roll_out(

@@ -1,6 +1,7 @@
 //! Settings that a machine leaves on its own: after the boot that they waited for, and at an admin's word.
 
 use anyhow::Result;
+use model::paths;
 use model::token::NodeRole;
 
 use crate::scenario::{TestEnvironment, check_contains};
@@ -10,6 +11,10 @@ use crate::scenarios::upgrade::join_failures;
 use crate::scenarios::upgrade::settings::{
     COMMITTED, REVISION_TIMEOUT, await_max_pods, await_node, await_step, render_part, roll_out, run_case,
 };
+use crate::scenarios::upgrade::surroundings::{FILL_DISK, FREE_DISK};
+
+/// It waits for a reboot.
+const GOOD_KEY: &str = "kubelet.config.userNamespaces.idsPerPod = 131072";
 
 pub(crate) fn check_returns(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start_with(env, &[NodeRole::Worker], |spec| {
@@ -21,19 +26,26 @@ pub(crate) fn check_returns(env: &mut TestEnvironment) -> Result<()> {
     join_failures(vec![
         run_case("a node waits for its cloud provider", || check_contains(&taints, &["kubernetes.io/uninitialized"])),
         run_case("a reboot is the trial of a value that waits for it", || check_reboots(cluster)),
-        run_case("a local rollback stops the rollout", || check_local_rollback(cluster)),
+        run_case("a local rollback works on a full disk, and stops the rollout", || check_local_rollback(cluster)),
     ])
 }
 
-/// The kubelet refuses the second policy, so the machine reboots again, with the first.
+/// After a bad value the machine reboots again, with the good one.
 fn check_reboots(cluster: &mut UpgradeCluster) -> Result<()> {
     let query = ["get", "--raw", &format!("/api/v1/nodes/{WORKER}/proxy/configz")];
-    for (policy, reboots, status) in [("static", 1, "is rolled out"), ("statc", 2, "kubelet keeps failing")] {
-        roll_out(cluster, &render_part(&[WORKER], &format!("kubelet.config.cpuManagerPolicy = '{policy}'")))?;
+    let mut cases =
+        vec![("", 1, "is rolled out"), ("kubelet.config.cpuManagerPolicy = 'statc'", 2, "kubelet keeps failing")];
+    // This kernel has no cpusets, so the node is Ready with that policy, but no container starts.
+    if cluster.env.backend.name() == "uml" {
+        cases.push(("kubelet.config.cpuManagerPolicy = 'static'", 2, "the check new-pod fails"));
+    }
+    for (keys, reboots, status) in cases {
+        roll_out(cluster, &render_part(&[WORKER], &format!("{GOOD_KEY}\n{keys}")))?;
         await_output(cluster, 0, &["settings", "status"], "waits for a reboot")?;
         cluster.client.run_ok(&cluster.key, &["node", "reboot", WORKER])?;
         for _ in 0..reboots {
-            cluster.machine.wait_until_stopped(REVISION_TIMEOUT)?;
+            // A boot's trial has a timeout of ten minutes.
+            cluster.machine.wait_until_stopped(REVISION_TIMEOUT * 2)?;
             cluster.restart_if_stopped()?;
         }
         cluster.measure_boot()?;
@@ -41,14 +53,20 @@ fn check_reboots(cluster: &mut UpgradeCluster) -> Result<()> {
             await_step(&*cluster.machine, COMMITTED, 1)?;
         }
         await_output(cluster, 0, &["settings", "status"], status)?;
-        check_contains(&cluster.query(&query)?, &[r#""cpuManagerPolicy":"static""#])?;
+        check_contains(&cluster.query(&query)?, &[r#""idsPerPod":131072"#, r#""cpuManagerPolicy":"none""#])?;
     }
     Ok(())
 }
 
 fn check_local_rollback(cluster: &mut UpgradeCluster) -> Result<()> {
-    roll_out(cluster, &render_part(&[WORKER], "kubelet.config = {cpuManagerPolicy = 'static', maxPods = 120}"))?;
+    roll_out(cluster, &render_part(&[WORKER], &format!("{GOOD_KEY}\nkubelet.config.maxPods = 120")))?;
     await_max_pods(cluster, WORKER, 120)?;
+    // The disk stays full until the machine has gone back, and says that it can't store that.
+    let has_returned = format!(
+        "until grep -qs until.a.reboot {}; do cat /dev/zero >>/var/fill2; sleep 0.5; done",
+        paths::REVISION_REQUEST
+    );
+    cluster.run_script(&format!("{FILL_DISK}; systemd-run sh -c '{has_returned}; {FREE_DISK}'"))?;
     cluster.run(&["settings", "rollback", "--local"], 0, &[])?;
     await_output(cluster, 0, &["settings", "status"], "an admin has taken the revision back")?;
     await_max_pods(cluster, WORKER, 110)
