@@ -33,19 +33,21 @@ pub(crate) fn check_returns(env: &mut TestEnvironment) -> Result<()> {
 /// After a bad value the machine reboots again, with the good one.
 fn check_reboots(cluster: &mut UpgradeCluster) -> Result<()> {
     let query = ["get", "--raw", &format!("/api/v1/nodes/{WORKER}/proxy/configz")];
-    let mut cases =
-        vec![("", 1, "is rolled out"), ("kubelet.config.cpuManagerPolicy = 'statc'", 2, "kubelet keeps failing")];
-    // This kernel has no cpusets, so the node is Ready with that policy, but no container starts.
+    let mut cases = vec![
+        ("", 1, "is rolled out", REVISION_TIMEOUT),
+        ("kubelet.config.cpuManagerPolicy = 'statc'", 2, "kubelet keeps failing", REVISION_TIMEOUT),
+    ];
+    // This kernel has no cpusets, so the node is Ready with that policy, but no container starts. Nothing crashes, so
+    // the trial takes its whole ten minutes.
     if cluster.env.backend.name() == "uml" {
-        cases.push(("kubelet.config.cpuManagerPolicy = 'static'", 2, "the check new-pod fails"));
+        cases.push(("kubelet.config.cpuManagerPolicy = 'static'", 2, "the check new-pod fails", REVISION_TIMEOUT * 2));
     }
-    for (keys, reboots, status) in cases {
+    for (keys, reboots, status, limit) in cases {
         roll_out(cluster, &render_part(&[WORKER], &format!("{GOOD_KEY}\n{keys}")))?;
         await_output(cluster, 0, &["settings", "status"], "waits for a reboot")?;
         cluster.client.run_ok(&cluster.key, &["node", "reboot", WORKER])?;
         for _ in 0..reboots {
-            // A boot's trial has a timeout of ten minutes.
-            cluster.machine.wait_until_stopped(REVISION_TIMEOUT * 2)?;
+            cluster.machine.wait_until_stopped(limit)?;
             cluster.restart_if_stopped()?;
         }
         cluster.measure_boot()?;
