@@ -1,4 +1,4 @@
-// The CNI plugins 1.9.1 that the node's network uses.
+// The CNI plugins 1.9.1 that the node's network uses, and those for the further networks of a pod.
 module kubeboot/components/cni
 
 go 1.26.0
@@ -20,7 +20,11 @@ require (
 
 tool (
 	github.com/containernetworking/plugins/plugins/ipam/host-local
+	github.com/containernetworking/plugins/plugins/ipam/static
 	github.com/containernetworking/plugins/plugins/main/bridge
+	github.com/containernetworking/plugins/plugins/main/ipvlan
 	github.com/containernetworking/plugins/plugins/main/loopback
+	github.com/containernetworking/plugins/plugins/main/macvlan
 	github.com/containernetworking/plugins/plugins/meta/portmap
+	github.com/containernetworking/plugins/plugins/meta/tuning
 )

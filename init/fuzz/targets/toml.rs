@@ -1,9 +1,11 @@
 #![no_main]
 //! Fuzzes settings in TOML, built into the image given as a credential, or as the cluster's. A credential may also be
-//! YAML.
+//! YAML, and so are users' manifests.
 
 use kubeboot_fuzz::{check_sources, to_secret_bytes};
+use model::kubernetes::addons::selection::Selection;
 use model::settings::Settings;
+use model::settings::addons::find_address_conflict;
 use model::settings::revision::Revision;
 use model::sources::RawSources;
 
@@ -15,6 +17,9 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     });
     if let Ok(revision) = Revision::parse(&String::from_utf8_lossy(data)) {
         let own = Settings::default();
-        assert!(revision.build_first_overlay("a", &own).apply_to(&own).is_ok());
+        let selection = Selection::from_settings(&own).revise(Some(&revision)).expect("a valid revision");
+        let is_free = find_address_conflict(&selection.lay_over(&own), &[]).is_none();
+        assert_eq!(revision.build_first_overlay("a", &own).apply_to(&own).is_ok(), is_free);
     }
+    let _ = model::kubernetes::manifests::parse_objects(&String::from_utf8_lossy(data));
 });

@@ -140,6 +140,7 @@ fn external_machines_reach_pods_only_where_allowed() {
 
     let network = |backend, allowed: &[&str]| NetworkSettings {
         backend,
+        allow_to: Vec::new(),
         mtu: None,
         allow_from: allowed.iter().map(|report| report.parse().unwrap()).collect(),
     };

@@ -8,3 +8,5 @@ pub const MESH_STREAMS: u16 = ENROLMENT + 1;
 pub const DISCOVERY: u16 = 7442;
 /// TCP: nodes pass releases and OS images on to each other.
 pub const DISTRIBUTION: u16 = 7442;
+/// TCP: the agent's metrics, with `metrics.listen=network`. Pods may reach it.
+pub const METRICS: u16 = 7443;

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::groups::{ComponentGroup, Program};
+use super::groups::{ComponentGroup, Program, SECONDARY};
+use super::overlay::{self, Overlay};
 use super::versions::KubernetesVersion;
 use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::{command, find_repository_root, host};
@@ -39,7 +40,7 @@ fn find_required_version(modfile: &str, module: &str) -> Option<String> {
 }
 
 fn locate_group_directory(group: &ComponentGroup) -> PathBuf {
-    find_repository_root().join("image/components").join(group.name)
+    find_repository_root().join("image/components").join(group.name.trim_end_matches(SECONDARY))
 }
 
 /// Returns the name of the group's go.mod. The Kubernetes group has one for each version.
@@ -110,14 +111,14 @@ fn compute_cache_key(plan: &BuildPlan<'_>) -> Result<CacheKey> {
     Ok(key.finish())
 }
 
-fn list_go_sources(folder: &Path) -> Result<Vec<String>> {
+pub(super) fn list_go_sources(folder: &Path) -> Result<Vec<String>> {
     let mut names = list_file_names(folder)?;
     names.retain(|name| name.ends_with(".go") && !name.ends_with("_test.go"));
     names.sort();
     Ok(names)
 }
 
-fn list_file_names(folder: &Path) -> Result<Vec<String>> {
+pub(super) fn list_file_names(folder: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(folder).with_context(|| format!("Cannot list {}", folder.display()))?;
     let name = |entry: std::io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     let names: std::io::Result<_> = entries.map(name).collect();
@@ -159,8 +160,15 @@ fn run_go_tool(group: &ComponentGroup, arguments: &[&str]) -> Result<()> {
     let mut command = create_go_command();
     command.env("CGO_ENABLED", if group.cgo_packages.is_some() { "1" } else { "0" });
     command.current_dir(locate_group_directory(group)).args(arguments).args(["-trimpath", "-mod=readonly"]);
-    command.arg(format!("-tags={}", group.tags.join(","))).arg("./...");
+    let overlay = create_overlay(group)?;
+    // The packages below the folder are upstream's, if there is an overlay.
+    command.args(overlay.iter().map(Overlay::flag)).arg(format!("-tags={}", group.tags.join(",")));
+    command.arg(if overlay.is_some() { "." } else { "./..." });
     command::run_command(&mut command, &format!("{} the Go code of {}", arguments[0], group.name))
+}
+
+fn create_overlay(group: &ComponentGroup) -> Result<Option<Overlay>> {
+    (group.name == overlay::GROUP).then(|| Overlay::create(&locate_group_directory(group))).transpose()
 }
 
 fn format_linker_flags(group: &ComponentGroup, kubernetes: &KubernetesVersion, version: &str) -> String {
@@ -209,7 +217,11 @@ pub(super) fn create_go_command() -> Command {
 
 /// Builds every program of the group into `output`. `flags` are added to those of `go build`.
 fn build_programs(plan: &BuildPlan<'_>, output: &Path, flags: &[&str]) -> Result<()> {
-    plan.group.programs.iter().try_for_each(|program| build_program(plan, program, output, flags))
+    let overlay = create_overlay(plan.group)?;
+    let overlay_flag = overlay.as_ref().map(Overlay::flag);
+    let flags: Vec<&str> = flags.iter().copied().chain(overlay_flag.as_deref()).collect();
+    plan.group.programs.iter().try_for_each(|program| build_program(plan, program, output, &flags))?;
+    overlay.map_or(Ok(()), |overlay| overlay.write_definitions(output))
 }
 
 fn build_program(plan: &BuildPlan<'_>, program: &Program, output: &Path, flags: &[&str]) -> Result<()> {

@@ -70,6 +70,9 @@ pub struct ComponentGroup {
     pub version_command: (&'static str, &'static [&'static str]),
 }
 
+/// The end of the name of a group that shares another one's directory. Official binaries may replace either by itself.
+pub(super) const SECONDARY: &str = "-secondary";
+
 const fn define_program(name: &'static str, package: &'static str, links: &'static [&'static str]) -> Program {
     Program { name, package, links, directory: InstallDirectory::Bin }
 }
@@ -147,6 +150,15 @@ pub const COMPONENT_GROUPS: &[ComponentGroup] = &[
         version_command: ("kube", &["kubelet", "--version"]),
     },
     ComponentGroup {
+        name: "addons",
+        module: "k8s.io/client-go",
+        programs: &[define_program("addons", ".", &model::kubernetes::addons::PROGRAMS)],
+        tags: &["grpcnotrace"],
+        cgo_packages: None,
+        version_variable: Some("main.version"),
+        version_command: ("addons", &["--version"]),
+    },
+    ComponentGroup {
         name: "etcd",
         module: "go.etcd.io/etcd/server/v3",
         programs: &[define_program("etcd", ".", &["etcdctl", "etcdutl"])],
@@ -199,6 +211,21 @@ pub const COMPONENT_GROUPS: &[ComponentGroup] = &[
         cgo_packages: None,
         version_variable: Some("github.com/containernetworking/plugins/pkg/utils/buildversion.BuildVersion"),
         version_command: ("bridge", &[]),
+    },
+    // For the further networks of a pod, by Multus.
+    ComponentGroup {
+        name: "cni-secondary",
+        module: "github.com/containernetworking/plugins",
+        programs: &[
+            define_cni_plugin("ipvlan", "github.com/containernetworking/plugins/plugins/main/ipvlan"),
+            define_cni_plugin("macvlan", "github.com/containernetworking/plugins/plugins/main/macvlan"),
+            define_cni_plugin("static", "github.com/containernetworking/plugins/plugins/ipam/static"),
+            define_cni_plugin("tuning", "github.com/containernetworking/plugins/plugins/meta/tuning"),
+        ],
+        tags: &[],
+        cgo_packages: None,
+        version_variable: Some("github.com/containernetworking/plugins/pkg/utils/buildversion.BuildVersion"),
+        version_command: ("macvlan", &[]),
     },
     ComponentGroup {
         name: "coredns",

@@ -4,6 +4,7 @@
 mod build;
 mod groups;
 mod official;
+mod overlay;
 mod pin;
 mod versions;
 
@@ -65,6 +66,9 @@ pub fn collect_components(cache: &Cache, source: &ComponentSource) -> Result<Com
             bail!("{} reports version {reported}. Expected {expected}, as its go.mod pins", group.name);
         }
         components.versions.insert(group.name.to_owned(), reported);
+        if group.name == overlay::GROUP {
+            components.files.insert(format!("share/{}", overlay::DEFINITIONS), folder.join(overlay::DEFINITIONS));
+        }
         for program in group.programs {
             components.files.extend(program.installed_files(&folder, source.official_binaries.as_deref()));
         }

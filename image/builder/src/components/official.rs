@@ -9,7 +9,8 @@ use super::groups::{COMPONENT_GROUPS, ComponentGroup};
 /// Returns the folder of official binaries if it has all programs of the group, each under its own name. Returns
 /// `None` if it has none of them.
 pub(super) fn find_group_folder(from: Option<&Path>, group: &ComponentGroup) -> Result<Option<PathBuf>> {
-    let Some(from) = from else { return Ok(None) };
+    // Only we build the binary of the add-ons.
+    let Some(from) = from.filter(|_| group.name != super::overlay::GROUP) else { return Ok(None) };
     let names = list_program_names(group);
     let missing: Vec<&str> = names.iter().copied().filter(|name| !from.join(name).is_file()).collect();
     if missing.len() == names.len() {

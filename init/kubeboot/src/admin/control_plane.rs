@@ -362,7 +362,8 @@ impl ControlPlaneAdmin {
         now: UnixSeconds,
         notes: Vec<String>,
     ) -> Result<IssuedCertificate, HostError> {
-        let servers = self.list_api_servers()?;
+        let floating = self.this_node.settings.api.address.map(|address| SocketAddr::new(address, API_PORT));
+        let servers = floating.into_iter().chain(self.list_api_servers()?).collect();
         Ok(IssuedCertificate {
             user: request.common_name.clone(),
             certificate: issue::sign_certificate(&self.machine.root, request, public_key, now)?,

@@ -116,6 +116,10 @@ fn dispatch_request(
             upgrade::steer_cluster_upgrade(root, &this_node, caller, Some(command), sink)
         }
         MaintenanceRequest::Settings { action } => settings::handle_action(root, &this_node, caller, *action, sink),
+        MaintenanceRequest::AddonList {} => super::addons::write_list(root, &this_node, sink),
+        MaintenanceRequest::AddonApply { name, length, purge } => {
+            super::addons::apply_manifests(root, &this_node, (name, *length), *purge, sink)
+        }
         MaintenanceRequest::ReleaseVerify {} => upgrade::verify_releases(root, sink),
         MaintenanceRequest::Node { name, .. } | MaintenanceRequest::Reset { name, .. }
             if *name != this_node.node.name =>

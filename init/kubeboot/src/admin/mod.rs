@@ -2,6 +2,7 @@
 //! also serves it to root on the machine itself.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it runs programs and connects to nodes")]
 
+mod addons;
 pub mod client;
 pub mod control_plane;
 mod inspection;

@@ -9,6 +9,7 @@ use model::cluster_upgrade::settings::{self, diff::SettingsDiff};
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::exit::Exit;
 use model::settings::SettingError;
+use model::settings::addons::find_address_conflict;
 use model::upgrade::UpgradeOptions;
 use protocol::admin::RequestError;
 use protocol::admin::maintenance::SettingsAction;
@@ -18,6 +19,7 @@ use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, refuse, run
 use crate::admin::output::{AnswerSink, write_json};
 use crate::admin::service::Caller;
 use crate::api_client::ApiClient;
+use crate::cluster::addons;
 use crate::node::{ThisNode, revision};
 use crate::sys::clock;
 use crate::sys::error::HostError;
@@ -105,6 +107,17 @@ impl Cluster<'_> {
             let why = vec![WaitReason::ReleaseTooOld(node.name.clone()).to_string()];
             let error = RequestError { why, fix: Vec::new(), ..RequestError::new(Exit::Rejected, "", "", "") };
             return Err(MaintenanceError::Explained(error));
+        }
+        let addresses: Vec<_> = nodes.iter().filter_map(|node| Some((node.name.as_str(), node.address?))).collect();
+        let wanted =
+            addons::read_selection(self.api, self.this_node, Some(&revision))?.lay_over(&self.this_node.settings);
+        if let Some(conflict) = find_address_conflict(&wanted, &addresses) {
+            return Err(MaintenanceError::Explained(RequestError::new(
+                Exit::BadInput,
+                "",
+                conflict,
+                "choose other addresses.",
+            )));
         }
         let usual = object.parse_config().map_or(UpgradeOptions::DEFAULT, |config| config.options);
         let options =

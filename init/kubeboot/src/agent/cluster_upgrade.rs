@@ -10,9 +10,10 @@ use std::convert::Infallible;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
+use crate::agent::schedule::AgentTask;
 use crate::agent::watches;
 use crate::agent::watches::DependentTasks;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
@@ -54,13 +55,19 @@ const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a step may keep failing to begin before it stops the rollout.
 const RETRY_LIMIT: Duration = Duration::from_secs(120);
 
-pub(super) fn start_threads(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<()> {
+pub(super) fn start_threads(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &Arc<RenewableApiClient>,
+    triggers: SyncSender<DependentTasks>,
+) -> io::Result<()> {
     let server_root = root.clone();
     runtime::spawn_thread("distribution", move || {
         let serve = || distribution::serve_files(&server_root).map(|never| match never {});
         supervise::run_with_restarts(serve, |reason| info!("releases can't be passed on to other nodes: {reason}"));
     })?;
     let mut participant = Participant::new(root, this_node, api)?;
+    participant.triggers = Some(triggers);
     runtime::spawn_thread("upgrade", move || {
         let run_round = || {
             let pause = participant.run_round().inspect_err(|_| participant.follow_lease_elsewhere())?;
@@ -77,6 +84,8 @@ struct Participant {
     this_node: ThisNode,
     api: Arc<RenewableApiClient>,
     changes: Receiver<DependentTasks>,
+    /// Where to tell the agent's loop that the add-ons may have to change.
+    triggers: Option<SyncSender<DependentTasks>>,
     memory: Memory,
 }
 
@@ -90,6 +99,8 @@ struct Memory {
     next_resync: Duration,
     /// False if the text of the settings may have changed.
     knows_settings: bool,
+    /// The number of the last revision that was seen rolled out.
+    settled_revision: Option<u64>,
     /// The permissions for the settings that were last applied.
     access: Vec<serde_json::Value>,
     /// The configuration with which the channel was last read, and when that is due again.
@@ -115,11 +126,14 @@ impl Participant {
                 format!("fieldSelector=metadata.name%3D{}&labelSelector={label}", object::NAME)
             }
         };
+        let (sender, changes) = sync_channel(watches::MAX_QUEUED_CHANGES);
+        watches::watch_targets(api, vec![(WatchTarget::new(CONFIG_MAPS_PATH, selector), &[])], &sender)?;
         Ok(Participant {
             root: root.clone(),
             this_node: this_node.clone(),
             api: api.clone(),
-            changes: watches::watch_targets(api, vec![(WatchTarget::new(CONFIG_MAPS_PATH, selector), &[])])?,
+            changes,
+            triggers: None,
             memory: Memory::default(),
         })
     }
@@ -258,6 +272,10 @@ impl Participant {
         if !self.memory.knows_settings || names_secret || state.settings_problem.is_some() {
             cluster::adopt_text(api, object, self.this_node.settings.revision.is_some())?;
             self.memory.knows_settings = true;
+        }
+        let settled = state.settings.as_ref().filter(|rollout| rollout.is_rolled_out).map(|rollout| rollout.number);
+        if settled.is_some() && std::mem::replace(&mut self.memory.settled_revision, settled) != settled {
+            self.triggers.iter().for_each(|it| _ = it.try_send(&[AgentTask::AddOns, AgentTask::NodeLabels]));
         }
         let access = access::build_objects(state);
         if access != self.memory.access {

@@ -13,7 +13,7 @@ use crate::etcd::{self, MembershipReply};
 use crate::mesh::controller::MeshController;
 use crate::renewal;
 use crate::sys::error::HostError;
-use crate::sys::{clock, files};
+use crate::sys::{clock, files, systemd};
 
 /// The message after a successful query.
 const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API servers";
@@ -33,8 +33,13 @@ impl Agent<'_> {
 
     /// Saves the addresses of the API servers. The balancer follows this file.
     pub(super) fn save_endpoints(&self, record: &ApiEndpoints) -> Result<(), HostError> {
+        let is_first = !files::exists(&self.root.path(paths::API_ENDPOINTS));
         if etcd::save_endpoints(self.root, record)? {
             info!("{}", record.to_sentence());
+        }
+        // A new founder had no list when its units started. Network plugins without kube-proxy need the balancer.
+        if is_first && let Err(error) = systemd::start_unit("kubeboot-balancer.socket") {
+            info!("the balancer starts at the next boot: {error}");
         }
         Ok(())
     }

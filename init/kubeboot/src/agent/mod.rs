@@ -6,6 +6,7 @@
 //! discovery, the repair after a step of the clock, etcd's upkeep, backups, the cluster's upgrade and the server for
 //! admins and joining machines have threads of their own.
 
+mod addons;
 mod admin_server;
 mod backups;
 pub mod balancer;
@@ -22,6 +23,7 @@ mod watches;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use clock_watch::ClockWatch;
@@ -31,14 +33,15 @@ use model::certificates::{LeafCertificate, ValidityState};
 use model::cluster_upgrade::report::has_older_control_plane;
 use model::console_text::LastMessage;
 use model::exit::Exit;
-use model::kubernetes::addons;
+use model::kubernetes::addons::coredns;
 use model::paths;
-use model::timeline::{EventKind, StepOutcome};
+use model::timeline::EventKind;
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use schedule::{AgentTask, Schedule};
 use tracing::{debug, error, info, warn};
+use watches::DependentTasks;
 
-use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
+use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::boot::health;
 use crate::cluster::{dns, manifests, reconcile};
 use crate::discovery::service::DuplicateClusterWarning;
@@ -47,6 +50,7 @@ use crate::mesh::controller::MeshController;
 use crate::node::ThisNode;
 use crate::renewal;
 use crate::server::control_plane::EnrolmentServer;
+use crate::server::metrics;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, systemd, wait};
@@ -58,6 +62,8 @@ const API_SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay of the first certificate check. The boot has just checked them, but a time server may have set the clock
 /// since.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_secs(60);
+/// How long a new node may take to get its pod of the add-on `policies`.
+const POLICY_POD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest pause of the loop. The loop also notifies systemd's watchdog.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// First pause after a failure. It doubles with each further failure.
@@ -112,6 +118,10 @@ struct Agent<'a> {
     /// How often the setting `manifests` could not be applied.
     manifest_attempts: u32,
     follows_rollouts: bool,
+    /// Whether new add-ons wait for this node to be Ready.
+    has_deferred_addons: bool,
+    /// Where other threads name the tasks to run.
+    triggers: (SyncSender<DependentTasks>, Receiver<DependentTasks>),
 }
 
 impl<'a> Agent<'a> {
@@ -135,6 +145,8 @@ impl<'a> Agent<'a> {
             tried_dns_move: None,
             manifest_attempts: 0,
             follows_rollouts: false,
+            has_deferred_addons: false,
+            triggers: sync_channel(watches::MAX_QUEUED_CHANGES),
         })
     }
 
@@ -149,6 +161,9 @@ impl<'a> Agent<'a> {
         self.start_discovery();
         if let Err(error) = screen::start_thread(self.root, &self.this_node, &self.api_client) {
             warn!("the screen does not show this node's health: {error}");
+        }
+        if self.this_node.settings.programs.exposes_metrics() {
+            metrics::start_threads().context("start a thread for metrics")?;
         }
         clock_repair::start_thread(self.root).context("start a thread for the clock")?;
         let mut watch = ClockWatch::new(clock::unix_seconds(), clock::monotonic());
@@ -165,7 +180,7 @@ impl<'a> Agent<'a> {
     }
 
     fn run_loop(&mut self, mut watch: ClockWatch, events: &mut EventWriter) -> Result<Infallible, HostError> {
-        let changes = watches::start_watches(&self.api_client, self.this_node.is_control_plane())
+        watches::start_watches(&self.api_client, self.this_node.is_control_plane(), &self.triggers.0)
             .context("start a thread for a watch")?;
         self.follow_rollouts()?;
         if self.this_node.is_control_plane() {
@@ -173,6 +188,8 @@ impl<'a> Agent<'a> {
                 .context("start a thread for backups")?;
         }
         self.schedule.set_next_run(AgentTask::Renewals, clock::monotonic() + FIRST_RENEWAL_DELAY);
+        self.schedule.set_next_run(AgentTask::PolicyRules, clock::monotonic() + POLICY_POD_TIMEOUT);
+        self.restart_outdated_addons();
         let (mut last_warning, mut logged_error) = (LastMessage::default(), LastMessage::default());
         loop {
             systemd::notify_watchdog();
@@ -198,6 +215,7 @@ impl<'a> Agent<'a> {
             }
             // Changes that arrive together are handled together.
             wait::sleep(MIN_RETRY_PAUSE);
+            let changes = &self.triggers.1;
             let first_change =
                 changes.recv_timeout(self.schedule.next_run().saturating_sub(clock::monotonic()).min(MAX_PAUSE));
             for tasks in first_change.into_iter().chain(changes.try_iter().take(watches::MAX_QUEUED_CHANGES)) {
@@ -210,7 +228,7 @@ impl<'a> Agent<'a> {
         if std::mem::replace(&mut self.follows_rollouts, true) {
             return Ok(());
         }
-        cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client)
+        cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client, self.triggers.0.clone())
             .context("start a thread for upgrades")
     }
 
@@ -242,7 +260,12 @@ impl<'a> Agent<'a> {
         match task {
             AgentTask::AddOns if self.this_node.release.emulated_version.is_some() => Ok(true),
             AgentTask::AddOns | AgentTask::AdmissionPolicies if self.is_left_to_older_release(task)? => Ok(true),
-            AgentTask::AddOns => self.reconcile_add_ons(events).map_err(HostError::from),
+            AgentTask::AddOns => self.reconcile_addons(events).map(|()| true),
+            AgentTask::DeferredAddOns => {
+                self.release_deferred_addons();
+                Ok(true)
+            }
+            AgentTask::PolicyRules => self.remove_stale_policy_rules().map(|()| true),
             AgentTask::NodeCount => {
                 if reconcile::count_nodes_up_to_two(&self.api())? != self.node_count {
                     self.schedule.trigger(&[AgentTask::AddOns]);
@@ -255,8 +278,10 @@ impl<'a> Agent<'a> {
                 dns::follow_name_servers(self.root, &self.api(), &self.this_node.node.name).map(|()| true)
             }
             AgentTask::NodeLabels => {
-                reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &self.this_node.pinned.settings)
-                    .map_err(HostError::from)
+                // The cluster's settings set their own labels.
+                let mut settings = self.this_node.settings.clone();
+                settings.node.labels.clone_from(&self.this_node.pinned.settings.node.labels);
+                reconcile::apply_node_labels(&self.api(), &self.this_node.node.name, &settings).map_err(HostError::from)
             }
             AgentTask::Manifests => {
                 manifests::apply_manifests(self.root, self.this_node.list_manifests(), &mut self.manifest_attempts)
@@ -283,7 +308,7 @@ impl<'a> Agent<'a> {
     }
 
     fn runs_coredns(&self) -> bool {
-        self.this_node.settings.addons.iter().any(|addon| addon == addons::coredns::NAME)
+        self.this_node.settings.addons.iter().any(|addon| addon == coredns::NAME)
     }
 
     /// While releases are mixed, only the oldest one applies its objects, so that they don't flap. Policies protect the
@@ -329,28 +354,6 @@ impl<'a> Agent<'a> {
             Some(enrolment) => enrolment.record_admins().map(|()| true),
             None => Ok(false),
         }
-    }
-
-    fn reconcile_add_ons(&mut self, events: &mut EventWriter) -> Result<bool, ApiError> {
-        let start = clock::monotonic();
-        let has_name_servers = !dns::read_name_servers(self.root).is_empty();
-        let inputs =
-            addons::AddOnInputs { has_name_servers, node_count: reconcile::count_nodes_up_to_two(&self.api())? };
-        let mut desired = addons::build_addons(&self.this_node.settings, &inputs);
-        dns::keep_admins_changes(&self.api(), &mut desired)?;
-        let changes = reconcile::apply_addons(&self.api(), &desired)?;
-        self.node_count = inputs.node_count;
-        for object in &changes.removed {
-            info!("removed {object}, which no add-on needs any more");
-        }
-        for line in addons::describe_newer_addons(&changes.newer) {
-            info!("{line}");
-        }
-        let names: Vec<&str> = desired.iter().map(|addon| addon.name).collect();
-        let seconds = (clock::monotonic() - start).as_secs_f64();
-        let step = format!("add-ons {} ({} objects)", names.join(", "), changes.applied_count);
-        events.emit(EventKind::Step { step, outcome: StepOutcome::Done, seconds });
-        Ok(true)
     }
 
     fn renew_certificates(&mut self, events: &mut EventWriter) -> Result<bool, HostError> {

@@ -18,6 +18,10 @@ const QUIET_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentTask {
     AddOns,
+    /// Starts `AddOns` again once a new founder is Ready.
+    DeferredAddOns,
+    /// Removes the rules that the add-on `policies` has left on this node.
+    PolicyRules,
     /// Starts `AddOns` if the cluster got or lost its second node, on which CoreDNS has a replica.
     NodeCount,
     /// Moves a replica of CoreDNS if all run on one node.
@@ -65,6 +69,8 @@ const CONTROL_PLANE_TASKS: &[(AgentTask, Duration)] = &[
     (AgentTask::DnsReplicas, RESYNC_INTERVAL),
     (AgentTask::NameServers, LOCAL_INTERVAL),
     (AgentTask::Manifests, RESYNC_INTERVAL),
+    (AgentTask::DeferredAddOns, LOCAL_INTERVAL),
+    (AgentTask::PolicyRules, RESYNC_INTERVAL),
 ];
 /// The tasks of a worker. They change no objects of the cluster but its own pods.
 const WORKER_TASKS: &[(AgentTask, Duration)] = &[
@@ -73,6 +79,7 @@ const WORKER_TASKS: &[(AgentTask, Duration)] = &[
     (AgentTask::Renewals, RENEWAL_INTERVAL),
     (AgentTask::Mesh, LOCAL_INTERVAL),
     (AgentTask::NameServers, LOCAL_INTERVAL),
+    (AgentTask::PolicyRules, RESYNC_INTERVAL),
 ];
 /// The tasks that run after the wall clock was set.
 pub const CLOCK_DEPENDENT_TASKS: &[AgentTask] =

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND, TOKEN_KIND};
@@ -46,21 +46,25 @@ fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, DependentTasks)> {
     ]
 }
 
-/// Starts a thread for each watch of this node. Returns the queue in which they name the tasks to run.
-pub fn start_watches(api: &Arc<RenewableApiClient>, is_control_plane: bool) -> io::Result<Receiver<DependentTasks>> {
-    watch_targets(api, list_watches(is_control_plane))
+/// Starts a thread for each watch of this node. They name the tasks to run to `sender`.
+pub fn start_watches(
+    api: &Arc<RenewableApiClient>,
+    is_control_plane: bool,
+    sender: &SyncSender<DependentTasks>,
+) -> io::Result<()> {
+    watch_targets(api, list_watches(is_control_plane), sender)
 }
 
 pub fn watch_targets(
     api: &Arc<RenewableApiClient>,
     targets: Vec<(WatchTarget, DependentTasks)>,
-) -> io::Result<Receiver<DependentTasks>> {
-    let (sender, changes) = sync_channel(MAX_QUEUED_CHANGES);
+    sender: &SyncSender<DependentTasks>,
+) -> io::Result<()> {
     for (target, tasks) in targets {
         let (api, sender) = (api.clone(), sender.clone());
         runtime::spawn_thread("watch", move || keep_watching(&api, &target, tasks, &sender))?;
     }
-    Ok(changes)
+    Ok(())
 }
 
 fn keep_watching(

@@ -26,9 +26,11 @@ pub use context::{
 };
 use model::console_text::ErrorReport;
 use model::exit::Exit;
+use model::kubernetes::addons::policies;
 use model::plan::joined_node_spec::NOT_JOINED_REASON;
 use model::plan::record::ClusterRecord;
 use model::plan::{self, ControlPlaneSpec, PlanStep};
+use model::settings::{Role, Settings};
 use model::timeline::{EventKind, StepOutcome};
 use model::token::{NodeRole, Seed, compute_fingerprint};
 use model::{kubernetes, paths};
@@ -38,7 +40,7 @@ pub use reporter::{BootReporter, CommandError};
 
 use crate::etcd::{self, snapshots};
 use crate::machine::event_log::EventWriter;
-use crate::machine::{mounts, os, sysctls};
+use crate::machine::{cni, mounts, os, sysctls, volume_disk};
 use crate::node::node_files;
 use crate::sources::late_volumes;
 use crate::sys::error::{Context, HostError};
@@ -132,6 +134,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
         reporter.note(&format!("can't set the attribute D of {folder}: {error}. A power cut may damage etcd's data"));
     }
     render_kubernetes_files(root, reporter, &context)?;
+    prepare_for_pods(root, context.settings()).iter().for_each(|problem| reporter.note(problem));
     save_settings(root, reporter, &config, &context).map_err(build_setup_error)?;
     let _ = files::remove_file(&root.path(paths::LAST_ERROR));
     if let Err(error) = sources::cloud::remove_answers(root) {
@@ -313,6 +316,20 @@ fn render_kubernetes_files(
         node::read_active_release(root).map(|release| release.kubernetes).unwrap_or_else(|_| "unknown".to_owned());
     reporter.report_step(&format!("render {} files for Kubernetes {release}", written.len()), StepOutcome::Done, took);
     Ok(())
+}
+
+/// Prepares the folders of network plugins and of volumes. Returns the problems, none of which stops the node.
+fn prepare_for_pods(root: &SystemRoot, settings: &Settings) -> Vec<String> {
+    let mut problems = cni::prepare_folders(root, settings);
+    problems.extend(volume_disk::prepare_disk(root, settings.addon_values.disk.as_deref()));
+    // The cluster may have policies, and may send this machine pods before the program that enforces them runs.
+    let is_new = settings.role != Some(Role::Init) && !files::exists(&root.path(policies::FOLDER));
+    if is_new && settings.addons.iter().any(|addon| addon == policies::NAME) {
+        let link = || std::os::unix::fs::symlink(policies::BOOT_RULES_PATH, root.path(policies::BOOT_LINK));
+        let linked = files::create_directory(&root.path(policies::FOLDER), 0o700).and_then(|()| link());
+        problems.extend(linked.err().map(|error| format!("pods may start before their policies: {error}")));
+    }
+    problems
 }
 
 /// Reads the record of the cluster that this machine belongs to.

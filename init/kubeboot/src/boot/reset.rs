@@ -26,8 +26,8 @@ const REMOVED_PATHS: [&str; 11] = [
     "/var/log/containers",
     "/var/log/kubernetes",
     "/var/lib/kube-proxy",
-    // CNI plugins installed by pods, which run as root; and the journal of the old machine ID.
-    "/var/opt/cni",
+    // Programs installed by pods, which run as root; and the journal of the old machine ID.
+    "/var/opt",
     "/var/log/journal",
 ];
 

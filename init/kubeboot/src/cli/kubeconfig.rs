@@ -46,7 +46,7 @@ fn create_kubeconfig(args: &Args, target: &Target) -> Result<Exit, CommandError>
     let issued = &kubeconfig.issued;
     match args.output {
         OutputFormat::Text => print_text(&format!(
-            "{path}: {} until {}, with a context for each control plane ({})\n",
+            "{path}: {} until {}, with a context for each address of the API ({})\n",
             issued.user,
             issued.expires,
             issued.servers.len()

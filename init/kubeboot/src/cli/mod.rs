@@ -1,6 +1,7 @@
 //! One file for each subcommand. A subcommand decides with the pure crates, and gathers facts and acts through the
 //! modules below it.
 
+mod addon;
 mod admin;
 mod backup;
 mod check;
@@ -140,6 +141,9 @@ enum RemoteCommand {
     Rollback(rollback::Args),
     /// Show and change the settings of a running cluster
     Settings(settings::Args),
+    /// List, enable and disable add-ons, and apply your own manifests
+    #[command(alias = "addons")]
+    Addon(addon::Args),
     /// List, inspect and verify releases
     Release(release::Args),
     /// Take, list and restore snapshots of etcd
@@ -334,6 +338,7 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
         RemoteCommand::Upgrade(args) => upgrade::run(&args, target),
         RemoteCommand::Rollback(args) => rollback::run(&args, target),
         RemoteCommand::Settings(args) => settings::run(&args, target),
+        RemoteCommand::Addon(args) => addon::run(&args, target),
         RemoteCommand::Release(args) => release::run(&args, target),
         RemoteCommand::Etcd(args) => etcd::run(&args, target),
         RemoteCommand::Backup(args) => backup::run(&args, target),

@@ -20,7 +20,7 @@ use crate::cli::target::{RequestScope, Target, parse_answer};
 use crate::cli::upgrade::print_progress;
 use crate::sources;
 
-const STATUS: MaintenanceRequest = MaintenanceRequest::Settings { action: SettingsAction::Status };
+pub(super) const STATUS: MaintenanceRequest = MaintenanceRequest::Settings { action: SettingsAction::Status };
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
@@ -130,7 +130,7 @@ fn roll_back_machine(target: &Target, output: OutputFormat) -> Result<(), Comman
     print_result(output, &answer, text)
 }
 
-fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<(), CommandError> {
+pub(super) fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<(), CommandError> {
     let (reason, fix) = match (&view.failure, &view.waits_for) {
         (None, None) => return print_result(output, view, &view.render()),
         (None, Some(reason)) => (reason.clone(), "see: kubeboot settings status".to_owned()),
@@ -167,8 +167,20 @@ impl AnswerSink for TextUpload<'_> {
     }
 }
 
-fn send_action<T: DeserializeOwned>(target: &Target, action: SettingsAction, text: &str) -> Result<T, CommandError> {
-    let request = AdminRequest::Maintenance(MaintenanceRequest::Settings { action });
+pub(super) fn send_action<T: DeserializeOwned>(
+    target: &Target,
+    action: SettingsAction,
+    text: &str,
+) -> Result<T, CommandError> {
+    send_text(target, MaintenanceRequest::Settings { action }, text)
+}
+
+pub(super) fn send_text<T: DeserializeOwned>(
+    target: &Target,
+    request: MaintenanceRequest,
+    text: &str,
+) -> Result<T, CommandError> {
+    let request = AdminRequest::Maintenance(request);
     request.validate()?;
     let mut upload = TextUpload { text: text.as_bytes(), answer: Vec::new() };
     target.connect(RequestScope::Machine)?.stream(&request, &mut upload)?;

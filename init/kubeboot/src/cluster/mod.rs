@@ -1,8 +1,10 @@
 //! Tasks on the running cluster: health checks, add-ons, draining and removal of nodes.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it probes the node over the network")]
 
+pub mod addons;
 pub mod dns;
 pub mod health_checks;
+pub mod inventory;
 pub mod maintenance;
 pub mod manifests;
 pub mod node_removal;

@@ -1,81 +1,20 @@
-//! Reconciles objects in the cluster with their desired state: add-ons, admission policies, node labels and leases.
+//! Reconciles objects in the cluster with their desired state: admission policies, node labels and leases.
 
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND};
 use model::cluster_upgrade::settings::marks::NodeMarks;
 use model::health::parse_node;
-use model::kubernetes::addons::{
-    self, AddOn, admission, certificate_requests, inventory, node_networks, removed_nodes,
-};
+use model::kubernetes::addons::{self, admission, certificate_requests, node_networks, removed_nodes};
 use model::kubernetes::network;
 use serde_json::{Value, json};
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::{ApiClient, ApiError};
-use crate::sys::systemd;
 
 /// Leases of the control plane's components. Each one names the current leader.
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// Maximum number of attempts to update an object that others change at the same time.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
-
-/// The changes that one round of [`apply_addons`] made.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct AddOnChanges {
-    /// The number of applied objects, whether or not they changed.
-    pub applied_count: usize,
-    /// Deleted objects, as `KIND NAME`.
-    pub removed: Vec<String>,
-    /// The add-ons of a newer kubeboot, which were left alone.
-    pub newer: Vec<String>,
-}
-
-/// Applies the add-ons, and deletes objects that earlier add-ons left.
-///
-/// # Errors
-/// The first request that fails. The inventory in the cluster then lists too many objects, and the next round continues
-/// from there.
-pub fn apply_addons(api: &ApiClient, wanted: &[AddOn]) -> Result<AddOnChanges, ApiError> {
-    let desired = inventory::list_objects(wanted);
-    let config_map = api.get_optional(inventory::PATH)?;
-    let newer = inventory::find_newer_entries(config_map.as_ref(), &desired);
-    let mut recorded = inventory::parse_config_map(config_map.as_ref());
-    recorded.retain(|name, _| !newer.contains_key(name));
-    let save = |objects| {
-        let mut config_map = inventory::build_config_map(objects);
-        newer.iter().for_each(|(name, entry)| config_map["data"][name] = entry.clone());
-        api.apply(&config_map)
-    };
-    let mut changes = AddOnChanges { newer: newer.keys().cloned().collect(), ..AddOnChanges::default() };
-    let combined = inventory::merge_inventories(&recorded, &desired);
-    if combined != recorded {
-        save(&combined)?;
-    }
-    for object in wanted.iter().flat_map(inventory::label_objects) {
-        // Each request has a timeout, but all of them together may take longer than the watchdog allows.
-        systemd::notify_watchdog();
-        api.apply(&object)?;
-        changes.applied_count += 1;
-    }
-    for (addon, reference) in inventory::find_dropped_objects(&combined, &desired) {
-        systemd::notify_watchdog();
-        let path = match api.object_path(&reference.to_object()) {
-            // The API server does not know the kind any more: deleting its CustomResourceDefinition deleted the
-            // object too.
-            Err(error) if error.status() == Some(404) => continue,
-            path => path?,
-        };
-        if api.get_optional(&path)?.is_some_and(|existing| inventory::belongs_to_addon(&existing, &addon))
-            && api.delete(&path)?
-        {
-            changes.removed.push(format!("{} {}", reference.kind, reference.name));
-        }
-    }
-    if combined != desired {
-        save(&desired)?;
-    }
-    Ok(changes)
-}
 
 /// Counts the cluster's nodes. Returns 2 if there are more.
 ///
@@ -186,7 +125,10 @@ pub fn apply_node_labels(api: &ApiClient, node: &str, settings: &model::settings
     let has_label = |(key, value): (&String, &String)| {
         existing.pointer("/metadata/labels").and_then(|labels| labels.get(key)).and_then(Value::as_str) == Some(value)
     };
-    if !wanted.iter().all(has_label) {
+    // Earlier releases gave every control plane this label. Applying the others removes it, unless an admin has set it.
+    let is_excluded = |labels: &Value| labels.get(addons::EXCLUDED_LABEL).is_some();
+    let must_announce = !settings.addon_values.pool.is_empty() && !is_excluded(&json!(wanted));
+    if !wanted.iter().all(has_label) || (must_announce && is_excluded(&existing["metadata"]["labels"])) {
         api.apply(&json!({
             "apiVersion": "v1",
             "kind": "Node",
@@ -256,93 +198,20 @@ pub fn delete_own_leader_leases(api: &ApiClient, node: &str) -> Result<(), ApiEr
 mod real;
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use model::plan::record::ApiEndpoints;
 
     use crate::api_client::fake_server::{create_authority, create_client, start_server};
     use crate::api_client::fetch_api_servers;
     use crate::cluster::reconcile::*;
 
-    fn make_config_map_addon(names: &[&str]) -> AddOn {
-        let object = |name: &&str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-        AddOn { name: "coredns", objects: names.iter().map(object).collect() }
-    }
-
-    fn make_api_resource_list() -> Value {
-        json!({"resources": [{"name": "configmaps", "namespaced": true, "kind": "ConfigMap"}]})
-    }
-
     /// Returns the method and path of each request, without query and body.
-    fn extract_methods_and_paths(requests: Vec<String>) -> Vec<String> {
+    pub(in crate::cluster) fn extract_methods_and_paths(requests: Vec<String>) -> Vec<String> {
         let method_and_path = |request: String| {
             let mut words = request.split([' ', '?']);
             format!("{} {}", words.next().unwrap_or_default(), words.next().unwrap_or_default())
         };
         requests.into_iter().map(method_and_path).collect()
-    }
-
-    #[test]
-    fn dropped_object_is_deleted_after_the_others_are_applied() {
-        let authority = create_authority();
-        let recorded =
-            inventory::build_config_map(&inventory::list_objects(&[make_config_map_addon(&["kept", "gone"])]));
-        let dropped = inventory::label_objects(&make_config_map_addon(&["gone"])).remove(0);
-        let script = vec![
-            (200, recorded),
-            (200, make_api_resource_list()),
-            (200, json!({})),
-            (200, dropped),
-            (200, json!({})),
-            (200, json!({})),
-        ];
-        let (address, server) = start_server(&authority, script);
-        let changes = apply_addons(&create_client(&authority, &address), &[make_config_map_addon(&["kept"])]).unwrap();
-        assert_eq!(
-            changes,
-            AddOnChanges { applied_count: 1, removed: vec!["ConfigMap gone".into()], newer: Vec::new() }
-        );
-        let inventory_path = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
-        assert_eq!(
-            extract_methods_and_paths(server.join().unwrap()),
-            [
-                format!("GET {inventory_path}"),
-                "GET /api/v1".into(),
-                "PATCH /api/v1/namespaces/default/configmaps/kept".into(),
-                "GET /api/v1/namespaces/default/configmaps/gone".into(),
-                "DELETE /api/v1/namespaces/default/configmaps/gone".into(),
-                format!("PATCH {inventory_path}"),
-            ]
-        );
-    }
-
-    #[test]
-    fn dropped_object_without_the_addon_label_is_kept() {
-        let authority = create_authority();
-        let recorded = inventory::build_config_map(&inventory::list_objects(&[make_config_map_addon(&["gone"])]));
-        let script = vec![
-            (200, recorded),
-            (200, make_api_resource_list()),
-            (200, json!({"metadata": {"name": "gone"}})),
-            (200, json!({})),
-        ];
-        let (address, server) = start_server(&authority, script);
-        assert_eq!(apply_addons(&create_client(&authority, &address), &[]).unwrap(), AddOnChanges::default());
-        assert!(!server.join().unwrap().iter().any(|request| request.starts_with("DELETE")));
-    }
-
-    #[test]
-    fn addon_of_a_newer_kubeboot_keeps_its_objects_and_its_entry() {
-        let authority = create_authority();
-        let newer = AddOn { name: "metrics", ..make_config_map_addon(&["theirs"]) };
-        let mut recorded = inventory::build_config_map(&inventory::list_objects(&[newer]));
-        recorded["data"]["storage"] = json!("another-form");
-        let script = vec![(200, recorded), (200, make_api_resource_list()), (200, json!({})), (200, json!({}))];
-        let (address, server) = start_server(&authority, script);
-        let changes = apply_addons(&create_client(&authority, &address), &[make_config_map_addon(&["own"])]).unwrap();
-        assert_eq!(changes.newer, ["metrics", "storage"]);
-        let requests = server.join().unwrap();
-        assert!(["theirs", "another-form", "own"].iter().all(|part| requests[2].contains(part)), "{requests:?}");
-        assert_eq!(extract_methods_and_paths(requests)[3..], ["PATCH /api/v1/namespaces/default/configmaps/own"]);
     }
 
     #[test]
@@ -446,9 +315,10 @@ mod tests {
     }
 
     #[test]
-    fn addon_inventory_contains_no_admission_policy() {
-        let wanted = addons::build_addons(&model::kubernetes::sample::settings(), &addons::AddOnInputs::default());
-        let recorded = inventory::list_objects(&wanted);
+    fn inventory_that_every_release_prunes_contains_no_admission_policy() {
+        let mut wanted = addons::build_addons(&model::kubernetes::sample::settings(), &addons::AddOnInputs::default());
+        wanted.retain(|addon| [addons::rbac::NAME, addons::coredns::NAME].contains(&addon.name.as_str()));
+        let recorded = addons::inventory::list_objects(&wanted);
         assert!(recorded.values().flatten().all(|reference| !reference.kind.contains("AdmissionPolicy")));
     }
 

@@ -1,6 +1,7 @@
 //! The machine itself: its hardware, disks, operating system and console.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads and configures the machine")]
 
+pub mod cni;
 pub mod console;
 pub mod disk;
 pub mod event_log;
@@ -10,6 +11,7 @@ pub mod mounts;
 pub mod oci;
 pub mod os;
 pub mod pci;
+pub mod volume_disk;
 
 /// Whether udev has events left, and so may still load a driver or find a label. `udevadm settle` tests the same file.
 pub fn is_udev_busy(root: &crate::sys::root::SystemRoot) -> bool {

@@ -68,7 +68,7 @@ pub(super) fn switch_settings(
     for (unit, waits) in UNITS.into_iter().filter(|(unit, _)| restarts.contains(unit)) {
         systemd::restart_units(&[unit], waits.then_some(RESTART_TIMEOUT)).context(format!("{unit} does not start"))?;
     }
-    if from.api.extra_sans != to.api.extra_sans && changed.is_control_plane() {
+    if from.api.list_further_names() != to.api.list_further_names() && changed.is_control_plane() {
         renewal::renew_node_files(root, &changed)?;
     }
     written

@@ -85,6 +85,9 @@ impl Baseline {
         let restarted = self.restarts.iter().map(|program| check_restart(root, program, [&self.processes, &processes]));
         let mut failures: Vec<_> =
             restarted.filter(|result| !result.pass).chain(find_failures(&self.passing, &results)).collect();
+        // A revision may disable CoreDNS.
+        let has_dns = observer.this_node.expected_state(String::new()).dns_name.is_some();
+        failures.retain(|failure| has_dns || !["dns", "pod-network"].contains(&failure.check.as_str()));
         // After a boot, the node's own pods may have filled it.
         failures.retain(|failure| !(self.is_after_boot && failure.check == NEW_POD && failure.observed == NO_ROOM));
         let has_api = results.iter().any(|result| result.check == "api" && result.pass);

@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it accepts connections")]
 
 pub mod control_plane;
+pub mod metrics;
 pub mod worker;
 
 #[cfg(test)]

@@ -98,9 +98,20 @@ pub fn read_named_text(name: &str) -> Result<String, HostError> {
     String::from_utf8(bytes.to_vec()).map_err(|_| HostError::unexpected("expected a text in UTF-8")).context(name)
 }
 
+/// Reads a text that is no source, and so has a limit of its own.
+pub fn read_text_up_to(name: &str, limit: usize) -> Result<String, HostError> {
+    let bytes = read_beginning(Path::new(name), limit as u64 + 1).context(name)?;
+    let text = String::from_utf8(bytes.to_vec()).ok().filter(|text| text.len() <= limit);
+    text.ok_or_else(|| HostError::unexpected(format!("expected at most {} MiB of text in UTF-8", limit >> 20)))
+        .context(name)
+}
+
 /// Reads one byte more than a source may have, so that the parser reports a longer one.
 fn read_file(path: &Path) -> io::Result<SecretBytes> {
-    let limit = MAX_SOURCE_BYTES as u64 + 1;
+    read_beginning(path, MAX_SOURCE_BYTES as u64 + 1)
+}
+
+fn read_beginning(path: &Path, limit: u64) -> io::Result<SecretBytes> {
     let mut contents = Zeroizing::new(Vec::new());
     match path == Path::new("-") {
         true => io::stdin().lock().take(limit).read_to_end(&mut contents)?,

@@ -1,25 +1,36 @@
 //! `kubeboot render`: during a live swap, the new release renders the configuration of its own programs.
 
 use model::exit::Exit;
+use model::kubernetes::addons::PROGRAMS;
+use model::upgrade::checks::ReleaseProcess;
 use model::{kubernetes, paths};
 use tracing::{error, warn};
 
+use crate::machine::cni;
 use crate::node::{ThisNode, node_files};
 use crate::renewal;
 use crate::sys::error::{Context, HostError};
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
+use crate::upgrade::processes::{STOP_GRACE, stop_processes};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Render the static pods instead of the services' files
     #[arg(long)]
     static_pods: bool,
+    /// Render nothing, and end the add-ons' programs of other releases. The kubelet starts them again
+    #[arg(long, conflicts_with = "static_pods")]
+    restart_addons: bool,
 }
 
 pub fn run(args: &Args) -> Exit {
     let root = SystemRoot::host();
-    let render = if args.static_pods { render_static_pods } else { render_service_files };
+    let render = match args {
+        Args { restart_addons: true, .. } => restart_addons,
+        Args { static_pods: true, .. } => render_static_pods,
+        _ => render_service_files,
+    };
     match ThisNode::load(&root).and_then(|this_node| render(&root, &this_node)) {
         Ok(()) => Exit::Success,
         Err(error) => {
@@ -33,7 +44,13 @@ fn render_service_files(root: &SystemRoot, this_node: &ThisNode) -> Result<(), H
     let context = renewal::build_service_context(root, this_node)?;
     let mut rendered = kubernetes::render_boot_files(&context);
     rendered.retain(|file| !file.path.starts_with(paths::MANIFESTS));
+    cni::prepare_folders(root, &this_node.settings).iter().for_each(|problem| warn!("{problem}"));
     node_files::write_rendered_files(root, &context, &rendered).map(drop)
+}
+
+fn restart_addons(root: &SystemRoot, _: &ThisNode) -> Result<(), HostError> {
+    let is_outdated = |it: &ReleaseProcess| PROGRAMS.contains(&it.program.as_str()) && !it.is_from_active_release;
+    Ok(stop_processes(root, STOP_GRACE, is_outdated)?)
 }
 
 /// Leaves the manifests as a boot does: the agent adds the others once the API server answers.

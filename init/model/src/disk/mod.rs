@@ -5,6 +5,7 @@ pub mod ext4;
 mod fsck;
 pub mod gpt;
 mod var_error;
+pub mod volumes;
 
 pub use fsck::{FsckOutcome, choose_fsck_flags, evaluate_fsck};
 pub use var_error::VarError;

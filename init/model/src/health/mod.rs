@@ -6,6 +6,7 @@
 
 pub mod control_planes;
 pub mod dns;
+pub mod metrics;
 pub mod network_policies;
 mod observed;
 pub mod upkeep;
@@ -140,12 +141,13 @@ fn check_static_pods(expected: &ExpectedState, state: &ObservedState) -> Result<
     }
 }
 
-/// Checks every pod of kube-system on this node, CoreDNS and the user's own included.
+/// Checks every pod of kube-system on this node, CoreDNS and the user's own included. A node works without the
+/// other add-ons, so [`upkeep::check_addons`] has those.
 fn check_system_pods(expected: &ExpectedState, state: &ObservedState) -> Result<String, String> {
     let pods = require_pods(state)?;
     let not_running: Vec<String> = pods
         .iter()
-        .filter(|pod| !pod.is_running() && !pod.finished)
+        .filter(|pod| !pod.is_running() && !pod.finished && !pod.is_addon)
         .map(|pod| format!("{} is {}", pod.name, pod.describe_state()))
         .collect();
     if !not_running.is_empty() {

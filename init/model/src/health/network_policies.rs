@@ -1,5 +1,5 @@
-//! The cluster's NetworkPolicy objects. kubeboot's own network does not enforce them yet, and their authors must
-//! know.
+//! The cluster's NetworkPolicy objects. Without the add-on `policies` nothing enforces them, and their authors
+//! must know.
 
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ pub fn describe_unenforced(names: &[String]) -> Vec<String> {
     let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     vec![
         format!("NOT ENFORCED: {}{more}", named.join(", ")),
-        "kubeboot does not enforce NetworkPolicy yet: every pod can reach every other pod.".to_owned(),
+        "Every pod can reach every other pod. Fix: kubeboot addon enable policies".to_owned(),
     ]
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::certificates::expiry::CertificateStatus;
 use crate::certificates::{DAY, UnixSeconds};
-use crate::health::ObservedNode;
+use crate::health::{ObservedNode, ObservedPod};
 use crate::preflight::format_size;
 use crate::upgrade::surroundings::DiskSpace;
 
@@ -46,6 +46,25 @@ pub fn check_address(name: &str, address: IpAddr, is_assigned: bool) -> Result<S
              kubeboot --node NEW-ADDRESS node reboot {name} --without-drain --force"
         )),
     }
+}
+
+/// Checks the add-ons' pods on this node. None if it has none.
+pub fn check_addons(pods: &[ObservedPod]) -> Option<Result<String, String>> {
+    let pods: Vec<_> = pods.iter().filter(|pod| pod.is_addon && !pod.finished).collect();
+    // A pod that starts is no fault, and one that is not ready may only wait for the API server.
+    let has_failed = |pod: &&&ObservedPod| {
+        pod.waiting_reason.as_ref().is_some_and(|it| it.contains("BackOff") || it.contains("Err"))
+    };
+    let running = pods.iter().filter(|pod| pod.is_running()).count();
+    Some(match pods.iter().find(has_failed) {
+        _ if pods.is_empty() => return None,
+        Some(pod) => Err(format!(
+            "{0} is {1}. Fix: see why: kubectl -n kube-system describe pod {0}",
+            pod.name,
+            pod.describe_state()
+        )),
+        None => Ok(format!("{running} of {} pods of add-ons are ready on this node", pods.len())),
+    })
 }
 
 /// Checks that new pods get addresses which the cluster routes to this node. `cni_config` is what containerd made of

@@ -16,8 +16,14 @@ use crate::settings::NetworkBackend;
 pub const REGISTRY_CONFIG_DIR: &str = "/run/kubeboot/config/registry";
 /// Path of the template for the node's CNI configuration.
 pub const CNI_TEMPLATE: &str = "/run/kubeboot/config/cni.template";
-/// Directory of the file that containerd makes of the template.
-pub const CNI_CONFIG_DIR: &str = "/run/kubeboot/cni/net.d";
+/// Directory of the file that containerd makes of the template. Chained plugins look for it there.
+pub const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
+/// The name of that file.
+pub const CNI_CONFIG_NAME: &str = "10-containerd-net.conflist";
+/// Where the plugins of pods are installed.
+pub const CNI_PLUGIN_DIR: &str = "/opt/cni/bin";
+/// Where Spegel and others write the mirrors of registries. Those of the settings come first.
+const USERS_REGISTRY_CONFIG_DIR: &str = "/etc/containerd/certs.d";
 
 /// Path of the OCI runtime specification (`config.json`) that every container starts from, before its pod's own
 /// settings apply.
@@ -72,15 +78,11 @@ pub const CONTAINER_STATE_DIR: &str = "/run/containerd/io.containerd.runtime.v2.
 /// Renders `containerd.toml`. `has_builtin_cni` is false if the user provides the CNI plugin.
 fn render_config(has_builtin_cni: bool) -> String {
     let release = paths::RELEASE_MOUNT;
-    // CNI plugins that users install write to /opt/cni/bin and /etc/cni/net.d.
+    // Whoever provides the network has the say about the plugins that both have.
     let cni = if has_builtin_cni {
-        format!(
-            "bin_dirs = ['{release}/cni/bin']
-conf_dir = '{CNI_CONFIG_DIR}'
-conf_template = '{CNI_TEMPLATE}'"
-        )
+        format!("bin_dirs = ['{release}/cni/bin', '{CNI_PLUGIN_DIR}']\nconf_template = '{CNI_TEMPLATE}'")
     } else {
-        "bin_dirs = ['/opt/cni/bin']\nconf_dir = '/etc/cni/net.d'".to_owned()
+        format!("bin_dirs = ['{CNI_PLUGIN_DIR}', '{release}/cni/bin']")
     };
     format!(
         "version = 3
@@ -92,8 +94,11 @@ disabled_plugins = [
   'io.containerd.image-verifier.v1.bindir',
   'io.containerd.internal.v1.opt',
   'io.containerd.monitor.container.v1.restart',
-  'io.containerd.nri.v1.nri',
 ]
+
+# Plugins in pods may connect. containerd starts none by itself, because /opt outlives a boot.
+[plugins.'io.containerd.nri.v1.nri']
+plugin_path = '{release}/nri'
 
 # containerd flushes a layer to disk before it records the layer. Otherwise a power failure could leave empty files,
 # and every later pod of that image would fail. The first setting applies to imports, the second to pulls.
@@ -102,12 +107,14 @@ sync_fs = true
 
 [plugins.'io.containerd.cri.v1.images']
 image_pull_with_sync_fs = true
+# The other way to pull takes only one folder as config_path.
+use_local_image_pull = true
 
 [plugins.'io.containerd.cri.v1.images'.pinned_images]
 sandbox = '{PAUSE_IMAGE}'
 
 [plugins.'io.containerd.cri.v1.images'.registry]
-config_path = '{REGISTRY_CONFIG_DIR}'
+config_path = '{REGISTRY_CONFIG_DIR}:{USERS_REGISTRY_CONFIG_DIR}'
 
 [plugins.'io.containerd.cri.v1.runtime'.containerd]
 default_runtime_name = 'runc'
@@ -123,6 +130,7 @@ SystemdCgroup = true
 
 [plugins.'io.containerd.cri.v1.runtime'.cni]
 {cni}
+conf_dir = '{CNI_CONFIG_DIR}'
 # Saves running one program per pod.
 use_internal_loopback = true
 "

@@ -8,10 +8,11 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
+use crate::kubernetes::addons::policies;
 use crate::kubernetes::{RenderContext, RenderedFile};
 use crate::ports;
-use crate::settings::NetworkBackend;
 use crate::settings::platform::MetadataAccess;
+use crate::settings::{Cidr, NetworkBackend};
 use crate::sources::cloud;
 
 /// Path of the rules for `nft -f`. Loading the file again replaces the existing rules in one transaction.
@@ -27,9 +28,14 @@ const PODS_CGROUP: &str = "kubepods.slice";
 /// Interfaces of pods: kubeboot's bridge, flannel's tunnels, and the names that common CNI plugins use.
 const POD_INTERFACES: [&str; 8] = ["cni0", "flannel.*", "flannel-*", "veth*", "cali*", "cilium*", "lxc*", "tunl*"];
 
-/// Renders both files.
+/// Renders the files.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
-    vec![RenderedFile::new(RULES_PATH, render_rules(context)), RenderedFile::new(LOG_RULE_PATH, LOG_RULE)]
+    let include = format!("include \"{}/*.nft\"\n", policies::FOLDER);
+    vec![
+        RenderedFile::new(RULES_PATH, render_rules(context) + &include),
+        RenderedFile::new(LOG_RULE_PATH, LOG_RULE),
+        RenderedFile::new(policies::BOOT_RULES_PATH, policies::render_boot_rules(context.settings)),
+    ]
 }
 
 /// Renders the nftables table that blocks pods and external traffic, for nft(8).
@@ -44,7 +50,9 @@ fn render_rules(context: &RenderContext<'_>) -> String {
         let _ = writeln!(input, "    {kubeboot_ports} {family} saddr {pods} counter jump drop_pod_packets");
         let _ = writeln!(forward, "    {kubeboot_ports} {family} daddr {pods} accept");
     }
-    let _ = writeln!(forward, "    {kubeboot_ports} counter jump drop_pod_packets");
+    let exempt = |it: &Cidr| format!("    {kubeboot_ports} {} daddr {it} accept\n", nftables_family(it.address));
+    let exemptions: String = context.settings.network.allow_to.iter().map(exempt).collect();
+    let _ = writeln!(forward, "{exemptions}    {kubeboot_ports} counter jump drop_pod_packets");
     for interface in POD_INTERFACES {
         // Matches any source address, because a pod's interface also has a link-local address.
         let _ = writeln!(input, "    {kubeboot_ports} iifname \"{interface}\" counter jump drop_pod_packets");
@@ -141,7 +149,7 @@ fn render_external_traffic_chain(context: &RenderContext<'_>) -> String {
 }
 
 /// Returns the keyword with which nftables rules match addresses of this IP family.
-fn nftables_family(address: IpAddr) -> &'static str {
+pub(super) fn nftables_family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 

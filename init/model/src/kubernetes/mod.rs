@@ -10,6 +10,7 @@ pub mod encryption;
 pub mod firewall;
 pub mod kubeconfig;
 pub mod kubelet;
+pub mod manifests;
 pub mod network;
 pub mod policies;
 pub mod static_pods;

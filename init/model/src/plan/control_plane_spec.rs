@@ -111,7 +111,7 @@ impl ControlPlaneSpec {
             node_address: self.node.address,
             service_address: cluster.service_cidr.nth(1).unwrap_or(cluster.service_cidr.address),
             dns_domain: cluster.dns_domain.clone(),
-            extra_sans: self.settings.api.extra_sans.clone(),
+            extra_sans: self.settings.api.list_further_names(),
         }
     }
 

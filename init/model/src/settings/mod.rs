@@ -2,6 +2,7 @@
 //!
 //! `Fragment` (everything optional, one per source) → `Inputs` (merged, with origins) → [`Settings`] (validated).
 
+pub mod addons;
 mod cidr;
 pub mod description;
 mod diagnostics;
@@ -91,8 +92,10 @@ pub struct Settings {
     /// `http-proxy`, `https-proxy`, `no-proxy` for containerd and the API server.
     #[serde(flatten)]
     pub egress: EgressSettings,
-    /// `addons`: names of the add-ons to keep applied, in order; default `["coredns"]`.
+    /// `addons`: names of the add-ons to keep applied.
     pub addons: Vec<String>,
+    #[serde(flatten)]
+    pub addon_values: addons::AddOnSettings,
     #[serde(flatten)]
     pub programs: programs::ProgramSettings,
     /// The digest of what the cluster's settings have laid over these. Pinned settings have none.
@@ -118,11 +121,17 @@ impl Default for Settings {
             cluster: ClusterSettings::default(),
             node: NodeSettings { metadata_access: Some(platform::MetadataAccess::None), ..NodeSettings::default() },
             api: ApiSettings::default(),
-            network: NetworkSettings { backend: NetworkBackend::Vxlan, mtu: None, allow_from: Vec::new() },
+            network: NetworkSettings {
+                backend: NetworkBackend::Vxlan,
+                mtu: None,
+                allow_from: Vec::new(),
+                allow_to: Vec::new(),
+            },
             proxy_mode: KubeProxyMode::Nftables,
             registry: RegistrySettings::default(),
             egress: EgressSettings::default(),
-            addons: vec!["coredns".to_owned()],
+            addons: crate::kubernetes::addons::list_default_addons(true),
+            addon_values: addons::AddOnSettings::default(),
             programs: programs::ProgramSettings::default(),
             revision: None,
             os: OsSettings::default(),
@@ -220,6 +229,9 @@ pub struct NodeSettings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct ApiSettings {
+    /// `api.address`: the address that moves between the control planes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
     /// `api.extra-sans`: further names and addresses in the API server's certificate.
     pub extra_sans: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -230,6 +242,13 @@ pub struct ApiSettings {
     pub audit_policy: programs::Document,
     #[serde(default, skip_serializing_if = "programs::Document::is_empty")]
     pub pod_security: programs::Document,
+}
+
+impl ApiSettings {
+    /// Returns what the API server's certificate has beside the node's own names.
+    pub fn list_further_names(&self) -> Vec<String> {
+        self.extra_sans.iter().cloned().chain(self.address.map(|address| address.to_string())).collect()
+    }
 }
 
 /// `network.*`
@@ -243,6 +262,9 @@ pub struct NetworkSettings {
     /// `network.allow-from`: networks outside the cluster that may reach the addresses of pods and Services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow_from: Vec<Cidr>,
+    /// `network.allow-to`: networks outside the cluster in which pods may reach the ports that kubeboot uses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_to: Vec<Cidr>,
 }
 
 /// How pods of different nodes reach each other.

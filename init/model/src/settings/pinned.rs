@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::kubernetes::addons::coredns;
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::settings::{Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input, syntax};
@@ -23,6 +24,23 @@ pub struct PinnedSettings {
     pub origins: BTreeMap<String, Origin>,
 }
 
+/// Release 0dd3f56 would not boot with any other name than `coredns` in `addons`, so the others are stored beside it.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct StoredSettings {
+    #[serde(flatten)]
+    pinned: PinnedSettings,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    later_addons: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct LaterAddOns {
+    #[serde(default)]
+    later_addons: Vec<String>,
+}
+
 impl PinnedSettings {
     /// Pins the validated settings.
     pub fn from_validated(validated: &ValidatedSettings) -> Self {
@@ -31,14 +49,18 @@ impl PinnedSettings {
 
     /// Formats the settings as they are written to disk.
     pub fn to_json(&self) -> String {
-        let mut text = serde_json::to_string_pretty(self).expect("settings are plain data with text keys");
+        let mut stored = StoredSettings { pinned: self.clone(), later_addons: Vec::new() };
+        stored.later_addons = stored.pinned.settings.addons.extract_if(.., |name| name != coredns::NAME).collect();
+        let mut text = serde_json::to_string_pretty(&stored).expect("settings are plain data with text keys");
         text.push('\n');
         text
     }
 
     /// Parses the file's text. The error says what is wrong with it.
     pub fn parse(text: &str) -> Result<Self, ReadError> {
-        let pinned: PinnedSettings = parse_json(paths::PINNED_SETTINGS, text.as_bytes(), 1)?;
+        let mut pinned: PinnedSettings = parse_json(paths::PINNED_SETTINGS, text.as_bytes(), 1)?;
+        let later: LaterAddOns = parse_json(paths::PINNED_SETTINGS, text.as_bytes(), 1)?;
+        pinned.settings.addons.extend(later.later_addons);
         if pinned.format != 1 {
             return Err(ReadError::Damaged(format!("format {}; this release reads format 1", pinned.format)));
         }

@@ -9,14 +9,17 @@
 //! control plane may send more. A change that an older node must not ignore gets another `format`, which that node
 //! rejects.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::kubernetes::addons::selection::{self, Selection};
 use crate::newer_data::{ReadError, check_format};
-use crate::settings::pinned::{PinnedSettings, SettingDifference, find_differences};
+use crate::settings::pinned::{PinnedSettings, SettingDifference, find_differences, flatten_settings};
 use crate::settings::{
     ClusterSettings, Fragment, InputValue, Inputs, KubeProxyMode, NetworkSettings, Origin, Settings, Source,
-    SourcedValue, join_with_commas, syntax, validate_inputs,
+    SourcedValue, join_with_commas, syntax, validate_inputs, validate_stored_settings,
 };
 
 /// Longest text that is read, in bytes: the limit of the field that carries it (`docs/internals/enrolment.md`,
@@ -26,6 +29,8 @@ pub const MAX_BYTES: usize = 8192;
 const FORMAT: i64 = 1;
 /// The format of a dual-stack cluster. An older machine would ignore the second blocks, and join with one family.
 const DUAL_STACK_FORMAT: i64 = 2;
+/// The format of a cluster whose first boot gave `api.address`. An older control plane's certificate would lack it.
+const API_ADDRESS_FORMAT: i64 = 3;
 /// The uplink's MTU. Uplinks differ, so a machine that sets its own MTU keeps it.
 const MTU_KEY: &str = "network.mtu";
 /// The keys of [`SharedSettings`].
@@ -49,8 +54,8 @@ pub struct SharedSettings {
     pub network: NetworkSettings,
     /// `proxy.mode`: how Services are served.
     pub proxy_mode: KubeProxyMode,
-    /// `addons`
-    pub addons: Vec<String>,
+    /// `addons`, and the other keys that decide on their objects.
+    pub addons: Selection,
 }
 
 /// The structure of the TOML text. Other keys are ignored.
@@ -58,6 +63,12 @@ pub struct SharedSettings {
 struct Document {
     format: i64,
     addons: Vec<String>,
+    #[serde(default, rename = "addresses-pool", skip_serializing_if = "Vec::is_empty")]
+    pool: Vec<String>,
+    #[serde(default, rename = "api-address", skip_serializing_if = "Option::is_none")]
+    api_address: Option<IpAddr>,
+    #[serde(default, rename = "storage-max-percent", skip_serializing_if = "Option::is_none")]
+    max_percent: Option<u8>,
     cluster: ClusterSettings,
     network: NetworkSettings,
     proxy: ProxySection,
@@ -70,11 +81,16 @@ struct ProxySection {
 
 /// Renders the shared part of `settings` as TOML.
 pub fn render_toml(settings: &Settings) -> String {
+    let Selection { addons, pool, api_address, max_percent } = Selection::from_settings(settings);
+    let format = if settings.cluster.is_dual_stack() { DUAL_STACK_FORMAT } else { FORMAT };
     let document = Document {
-        format: if settings.cluster.is_dual_stack() { DUAL_STACK_FORMAT } else { FORMAT },
-        addons: settings.addons.clone(),
+        format: if api_address.is_some() { API_ADDRESS_FORMAT } else { format },
+        addons,
+        pool,
+        api_address,
+        max_percent,
         cluster: settings.cluster.clone(),
-        network: settings.network.clone(),
+        network: NetworkSettings { allow_to: Vec::new(), ..settings.network.clone() },
         proxy: ProxySection { mode: settings.proxy_mode },
     };
     toml::to_string(&document).expect("the document has only texts, numbers and tables")
@@ -96,19 +112,22 @@ pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
     let table: toml::Table = toml::from_str(text).map_err(unreadable)?;
     // The format comes first, because another one may have other keys.
     let format = table.get("format").and_then(|format| format.as_integer()?.try_into().ok());
-    check_format(object, format.unwrap_or_default(), DUAL_STACK_FORMAT as u32)?;
+    check_format(object, format.unwrap_or_default(), API_ADDRESS_FORMAT as u32)?;
     match table.get("format") {
-        Some(toml::Value::Integer(FORMAT | DUAL_STACK_FORMAT)) => {}
+        Some(toml::Value::Integer(FORMAT..=API_ADDRESS_FORMAT)) => {}
         Some(other) => {
-            let known = format!("{FORMAT} and {DUAL_STACK_FORMAT}");
+            let known = format!("{FORMAT} to {API_ADDRESS_FORMAT}");
             return Err(format!("the cluster's settings have format {other}; this release reads {known}"));
         }
         None => return Err("the cluster's settings do not say their format".to_owned()),
     }
-    let Document { addons, cluster, network, proxy, .. } = table.try_into().map_err(unreadable)?;
+    let Document { addons, pool, api_address, max_percent, cluster, network, proxy, .. } =
+        table.try_into().map_err(unreadable)?;
     validate_inputs(build_inputs(&cluster, &network))
         .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
     let addons = addons.into_iter().filter(|name| syntax::is_dns_name(name)).collect();
+    let addons = Selection { addons, pool, api_address, max_percent };
+    validate_stored_settings(&addons.lay_over(&Settings::default())).map_err(|problems| problems[0].to_string())?;
     Ok(SharedSettings { cluster, network, proxy_mode: proxy.mode, addons })
 }
 
@@ -141,7 +160,7 @@ impl SharedSettings {
         let settings = &mut merged.settings;
         settings.cluster = self.cluster.clone();
         settings.proxy_mode = self.proxy_mode;
-        settings.addons.clone_from(&self.addons);
+        *settings = self.addons.lay_over(settings);
         settings.network.backend = self.network.backend;
         settings.network.allow_from.clone_from(&self.network.allow_from);
         if !keeps_mtu {
@@ -149,6 +168,8 @@ impl SharedSettings {
         }
         let differences = find_differences(&merged, &own.settings, &own.origins);
         let shared = SHARED_KEYS.into_iter().filter(|key| *key != MTU_KEY || !keeps_mtu);
+        let given = flatten_settings(&merged.settings);
+        let shared = shared.chain(selection::KEYS.into_iter().filter(|key| given.contains_key(*key)));
         merged.origins.extend(shared.map(|key| (key.to_owned(), cluster_origin())));
         (merged, differences)
     }
@@ -204,21 +225,34 @@ mode = "nftables"
         settings.cluster.pod_cidr = "fd00:1111:2222:3300::/56".parse().unwrap();
         settings.cluster.service_cidr = "fd00:1111:2222:4400:1111:2222:3333:0/112".parse().unwrap();
         let allow_from = vec!["fd00:1111:2222:3300:1111:2222:3333:0/112".parse().unwrap(); 32];
-        settings.network = NetworkSettings { backend: NetworkBackend::Wireguard, mtu: Some(65535), allow_from };
+        settings.network =
+            NetworkSettings { backend: NetworkBackend::Wireguard, mtu: Some(65535), allow_from, allow_to: Vec::new() };
         let text = render_toml(&settings);
         assert!(text.len() < MAX_BYTES / 3, "{}", text.len());
         assert_eq!(parse_valid(&text).cluster, settings.cluster);
     }
 
     #[test]
+    fn address_of_the_api_needs_format_3() {
+        let mut settings = Settings::default();
+        (settings.api.address, settings.addon_values.max_percent) = ("192.0.2.9".parse().ok(), Some(70));
+        settings.addon_values.pool = vec!["192.0.2.240/28".into()];
+        let text = render_toml(&settings);
+        insta::assert_snapshot!(text);
+        assert_eq!(parse_valid(&text).addons, Selection::from_settings(&settings));
+        settings.addon_values.pool =
+            vec!["fd00:1111:2222:3300:1111:2222:3333:1000-fd00:1111:2222:3300:1111:2222:3333:2000".into(); 32];
+        assert!(render_toml(&settings).len() < MAX_BYTES / 2);
+    }
+
+    #[test]
     fn unknown_keys_are_ignored_and_unknown_addons_are_kept() {
         let text = render_toml(&Settings::default());
         let newer =
-            text.replace("[network]", "[network]\njumbo = true").replace("[\"coredns\"]", "[\"coredns\", \"metrics\"]");
-        assert_eq!(
-            parse_valid(&format!("colour = \"blue\"\n{newer}\n[storage]\nclass = \"fast\"\n")),
-            SharedSettings { addons: vec!["coredns".into(), "metrics".into()], ..parse_valid(&text) }
-        );
+            text.replace("[network]", "[network]\njumbo = true").replace("\"metrics\"]", "\"metrics\", \"gateway\"]");
+        let mut expected = parse_valid(&text);
+        expected.addons.addons.push("gateway".into());
+        assert_eq!(parse_valid(&format!("colour = \"blue\"\n{newer}\n[storage]\nclass = \"fast\"\n")), expected);
     }
 
     #[test]
@@ -254,7 +288,8 @@ mode = "nftables"
             own.origins.insert(key.to_owned(), Origin::from_source(Source::KernelCommandLine));
         }
         let allow_from = vec!["192.168.0.0/16".parse().unwrap()];
-        let network = NetworkSettings { backend: NetworkBackend::HostGw, mtu: Some(1450), allow_from };
+        let network =
+            NetworkSettings { backend: NetworkBackend::HostGw, mtu: Some(1450), allow_from, allow_to: Vec::new() };
         let cluster = Settings { network, proxy_mode: KubeProxyMode::None, addons: Vec::new(), ..Settings::default() };
         let (merged, differences) = parse_valid(&render_toml(&cluster)).apply_to(&own);
         let difference_texts: Vec<String> = differences.iter().map(ToString::to_string).collect();
@@ -290,14 +325,14 @@ mode = "nftables"
             settings.cluster.pod_cidr = format!("10.{pods}.0.0/{prefix}").parse().unwrap();
             settings.cluster.service_cidr = format!("172.{services}.0.0/16").parse().unwrap();
             settings.cluster.dns_domain = domain;
-            settings.network = NetworkSettings { backend, mtu, allow_from: Vec::new() };
+            settings.network = NetworkSettings { backend, mtu, allow_from: Vec::new(), allow_to: Vec::new() };
             settings.proxy_mode = if proxy { KubeProxyMode::Nftables } else { KubeProxyMode::None };
             settings.addons = coredns.then(|| "coredns".to_owned()).into_iter().collect();
             let text = render_toml(&settings);
             let SharedSettings { cluster, network, proxy_mode, addons } = parse_valid(&text);
             prop_assert!(text.len() <= MAX_BYTES);
             prop_assert_eq!(
-                (cluster, network, proxy_mode, addons),
+                (cluster, network, proxy_mode, addons.addons),
                 (settings.cluster, settings.network, settings.proxy_mode, settings.addons)
             );
         }

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::kubernetes::addons::ADDON_NAMES;
 use crate::ssh::SshReader;
 
 /// RFC 1123 label in lower case: letters, digits and inner hyphens, 1 to 63 characters.
@@ -94,11 +93,6 @@ pub const LOG_MODULES: [&str; 6] = ["agent", "api", "balancer", "discovery", "en
 pub fn is_log_level(text: &str) -> bool {
     let (module, level) = text.split_once('=').map_or((None, text), |(module, level)| (Some(module), level));
     module.is_none_or(|module| LOG_MODULES.contains(&module)) && matches!(level, "error" | "warn" | "info" | "debug")
-}
-
-/// The name of an add-on that this release has.
-pub fn is_addon(text: &str) -> bool {
-    ADDON_NAMES.contains(&text)
 }
 
 /// `http://host[:port][/path]` or `https://…`, without spaces and control characters.

@@ -1,5 +1,6 @@
 //! Turns merged inputs into settings: validates every value and collects every error.
 
+mod addons;
 mod cluster;
 mod programs;
 
@@ -28,7 +29,7 @@ const MAX_REPORTED: usize = 20;
 /// The API server's port at the end of an address. Machines join through another port.
 const API_PORT_SUFFIX: &str = ":6443";
 
-/// Most networks in `network.allow-from`. A joining machine gets all of them in one message.
+/// Most networks in `network.allow-from` and `network.allow-to`. A joining machine gets all of them in one message.
 const MAX_ALLOWED_NETWORKS: usize = 32;
 
 /// A key type for which no client certificate can be issued, but whose signatures `kubeboot --node` can use.
@@ -208,6 +209,7 @@ impl Validator {
                 no_proxy: self.parse_list("no-proxy", syntax::is_no_proxy_entry),
             },
             addons: self.parse_addons(),
+            addon_values: self.parse_addon_values(),
             programs: self.parse_programs(),
             revision: None,
             os: OsSettings::default(),
@@ -425,15 +427,20 @@ impl Validator {
             ("wireguard", NetworkBackend::Wireguard),
             ("none", NetworkBackend::None),
         ];
-        let allow_from = self.parse_list("network.allow-from", |cidr| cidr.parse::<Cidr>().is_ok());
-        if let Some(excess) = allow_from.get(MAX_ALLOWED_NETWORKS) {
-            self.add_error("network.allow-from", excess, Self::expected("network.allow-from"));
-        }
         NetworkSettings {
-            allow_from: allow_from.iter().filter_map(|cidr| cidr.parse().ok()).collect(),
+            allow_from: self.parse_networks("network.allow-from"),
+            allow_to: self.parse_networks("network.allow-to"),
             backend: self.parse_choice("network.backend", &backends),
             mtu: self.parse_value("network.mtu", |mtu: &u32| (576..=65535).contains(mtu)),
         }
+    }
+
+    fn parse_networks(&mut self, key: &'static str) -> Vec<Cidr> {
+        let networks = self.parse_list(key, |cidr| cidr.parse::<Cidr>().is_ok());
+        if let Some(excess) = networks.get(MAX_ALLOWED_NETWORKS) {
+            self.add_error(key, excess, Self::expected(key));
+        }
+        networks.iter().filter_map(|cidr| cidr.parse().ok()).collect()
     }
 
     fn parse_registry(&mut self) -> RegistrySettings {
@@ -442,13 +449,6 @@ impl Validator {
             extra_cas: self.parse_list("registry.extra-cas", syntax::is_pem_certificate),
             credentials: self.parse_credentials(),
         }
-    }
-
-    fn parse_addons(&mut self) -> Vec<String> {
-        if !self.values.contains_key("addons") {
-            return vec!["coredns".to_owned()];
-        }
-        self.parse_list("addons", syntax::is_addon)
     }
 
     /// Checks rules that involve several keys.
@@ -461,6 +461,7 @@ impl Validator {
             );
         }
         self.check_cluster_cidrs(&settings.cluster);
+        self.check_addresses(settings);
         let (pods, services) = (settings.cluster.pod_cidr, settings.cluster.service_cidr);
         let address = settings.node.ip.map(|ip| ("an address", ip.to_string(), ip, u8::MAX));
         let subnet = settings.node.ip_subnet.map(|it| ("a subnet", it.to_string(), it.address, it.prefix));

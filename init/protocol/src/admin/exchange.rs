@@ -83,6 +83,7 @@ impl ClientExchange {
                 source: ReleaseSource::Upload { length }, ..
             }) => length.saturating_mul(2),
             AdminRequest::Maintenance(MaintenanceRequest::Settings { action }) => action.upload_length(),
+            AdminRequest::Maintenance(MaintenanceRequest::AddonApply { length, .. }) => *length,
             _ => 0,
         };
         Ok((ClientExchange { max_answer_length, remaining: Some(max_answer_length), upload_budget }, frame))

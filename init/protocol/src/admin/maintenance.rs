@@ -5,6 +5,7 @@ use model::cluster_upgrade::commands::UpgradeCommand;
 use model::cluster_upgrade::plan::ClusterPlan;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::facts::find_rfc1123_problem;
+use model::kubernetes::manifests;
 use model::settings::revision::MAX_TEXT_LENGTH;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::plan::UpgradePlan;
@@ -97,6 +98,15 @@ pub enum MaintenanceRequest {
     Settings {
         action: SettingsAction,
     },
+    /// Answer: [`model::kubernetes::addons::view::AddOnList`].
+    AddonList {},
+    /// Applies an upload of `length` bytes, objects in a JSON array, as the manifests of this name. Answer:
+    /// [`model::kubernetes::manifests::AppliedObjects`].
+    AddonApply {
+        name: String,
+        length: u64,
+        purge: bool,
+    },
 }
 
 /// What to do with the cluster's settings. A text is an upload of `length` bytes, because it may not fit into a request.
@@ -187,6 +197,8 @@ impl MaintenanceRequest {
             | Self::DrainWarnings { .. }
             | Self::Node { .. } => true,
             Self::SteerUpgrade { .. }
+            | Self::AddonList {}
+            | Self::AddonApply { .. }
             | Self::EtcdSnapshot {}
             | Self::EtcdList {}
             | Self::EtcdRestore { .. }
@@ -198,7 +210,7 @@ impl MaintenanceRequest {
     pub(super) fn needs_current_admins(&self) -> bool {
         match self {
             Self::Upgrade { cluster, .. } => *cluster,
-            Self::SteerUpgrade { .. } => true,
+            Self::SteerUpgrade { .. } | Self::AddonList {} | Self::AddonApply { .. } => true,
             Self::Settings { action } => !action.is_allowed_on_workers(),
             // Whom the last known list names could also get the keys by a restore.
             Self::Backup { without_api, .. } => !without_api,
@@ -243,6 +255,10 @@ impl MaintenanceRequest {
                 UpgradeCommand::TrustKeys(_) => "release trust",
                 UpgradeCommand::Configure(_) => "upgrade configure",
             }),
+            Self::AddonList {} => "addon list".to_owned(),
+            Self::AddonApply { name, purge, .. } => {
+                format!("addon apply -f FILE --name {name}{}", if *purge { " --purge" } else { "" })
+            }
             Self::Settings { action } => String::from(match action {
                 SettingsAction::Get => "settings get",
                 SettingsAction::Status => "settings status",
@@ -283,6 +299,8 @@ impl MaintenanceRequest {
             Self::Settings { action: SettingsAction::Get | SettingsAction::Status } => "The settings can't be shown",
             Self::Settings { action: SettingsAction::Diff { .. } } => "The settings were not compared",
             Self::Settings { .. } => "The settings were not changed",
+            Self::AddonList {} => "The add-ons can't be shown",
+            Self::AddonApply { .. } => "The manifests were not applied",
             Self::ReleaseList {} => "The releases can't be listed",
             Self::ReleaseVerify {} => "The releases can't be verified",
             Self::Node { action: NodeAction::Drain, .. } => "The node was not drained",
@@ -320,6 +338,15 @@ impl MaintenanceRequest {
             Self::Settings { action } if action.upload_length() > MAX_TEXT_LENGTH as u64 => {
                 Err((format!("the text has more than {MAX_TEXT_LENGTH} bytes"), "shorten it."))
             }
+            Self::AddonApply { length, .. } if *length > manifests::MAX_TEXT_LENGTH as u64 => Err((
+                format!("the files have more than {} MiB", manifests::MAX_TEXT_LENGTH >> 20),
+                "apply them in parts.",
+            )),
+            Self::AddonApply { name, .. } if !manifests::is_set_name(name) => Err((
+                "expected a name of at most 63 lower-case letters, digits, - and ., and not that of an add-on"
+                    .to_owned(),
+                "give another with --name.",
+            )),
             Self::Upgrade { options: UpgradeOptions { lease: Some(_), .. }, .. } => {
                 Err(("only the cluster grants an upgrade lease".to_owned(), "add --cluster."))
             }

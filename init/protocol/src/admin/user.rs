@@ -244,7 +244,7 @@ pub struct IssuedCertificate {
     pub certificate: String,
     /// The certificate of the cluster's authority, PEM.
     pub authority: String,
-    /// Addresses of the API servers, one per control plane.
+    /// Addresses of the API servers: the setting `api.address` if there is one, and then one per control plane.
     pub servers: Vec<SocketAddr>,
     /// When the certificate expires (RFC 3339).
     pub expires: String,

@@ -1,5 +1,6 @@
 //! `kubeboot status`: shows what this machine is, whether it is healthy, and with `--why` where each setting came from.
 
+mod metrics;
 mod text;
 mod upkeep;
 
@@ -9,7 +10,7 @@ use model::cluster_upgrade::view::summarize_upgrade;
 use model::exit::Exit;
 use model::health::control_planes::{self, ControlPlane};
 use model::health::{self, HealthCheckResult, network_policies};
-use model::kubernetes::addons::describe_newer_addons;
+use model::kubernetes::addons::{describe_newer_addons, policies};
 use model::paths;
 use model::settings::description::{DescribedSetting, describe_settings};
 use model::settings::{NetworkBackend, Origin, Source};
@@ -47,6 +48,9 @@ pub struct Args {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    /// Print this machine's status for Prometheus, as the agent serves it
+    #[arg(long, hide = true)]
+    metrics: bool,
 }
 
 /// How far the machine's setup has come.
@@ -131,6 +135,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
     }
     let status = gather_status(&SystemRoot::host(), args.why);
     match args.output {
+        _ if args.metrics => print!("{}", metrics::format_metrics(&SystemRoot::host(), &status)),
         OutputFormat::Text => print!("{}", text::format_status(&status)),
         OutputFormat::Json => println!("{}", serde_json::to_string_pretty(&status).unwrap_or_default()),
     }
@@ -212,12 +217,13 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
     });
     status.problems.extend(describe_newer_addons(&this_node.settings.addons));
     status.problems.extend(manifests::describe_problem(root, this_node.list_manifests()));
-    let mut is_api_silent = false;
+    let (mut is_api_silent, mut addons) = (false, None);
     match HealthObserver::new(root, this_node) {
         Ok(mut observer) => {
             observer.observe_all();
             is_api_silent = observer.is_api_silent();
             status.checks = health::evaluate_checks(observer.expected(), observer.observed());
+            addons = observer.observed().pods.iter().flatten().find_map(|pods| health::upkeep::check_addons(pods));
         }
         Err(error) => status.problems.push(error.to_string()),
     }
@@ -242,7 +248,8 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         }
     }
     // With `NetworkBackend::None` the user installs a network plugin, which may enforce the policies.
-    if this_node.is_control_plane() && this_node.settings.network.backend != NetworkBackend::None {
+    let is_enforced = || query(policies::DAEMON_SET_PATH).is_some_and(|answer| answer.is_ok());
+    if this_node.is_control_plane() && this_node.settings.network.backend != NetworkBackend::None && !is_enforced() {
         match query(network_policies::PATH) {
             Some(Ok(policies)) => status.unenforced_network_policies = network_policies::parse_policy_names(&policies),
             Some(Err(error)) => status.problems.push(format!("the NetworkPolicies are not known: {error}")),
@@ -251,6 +258,7 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
     }
     (status.certificates, status.now) = renewal::list_certificates(root, this_node);
     status.upkeep = upkeep::run_checks(root, this_node, (&status.certificates, status.now), is_api_silent);
+    status.upkeep.extend(addons.map(|result| HealthCheckResult::new("addons", result)));
     let record =
         node::revision::read_record(root).inspect_err(|it| status.problems.push(it.to_string())).unwrap_or_default();
     status.cluster_upgrade.extend(record.describe_state(node::revision::read_request(root)));

@@ -3,12 +3,13 @@
 use model::certificates::UnixSeconds;
 use model::certificates::expiry::CertificateStatus;
 use model::health::{HealthCheckResult, parse_node, upkeep};
-use model::kubernetes::containerd::CNI_CONFIG_DIR;
+use model::kubernetes::containerd::{CNI_CONFIG_DIR, CNI_CONFIG_NAME};
 use model::kubernetes::select_loopback_address;
 
 use crate::admin::scheduled_backup::check_backups;
 use crate::etcd::{EtcdClient, format_client_url};
 use crate::machine::disk::measure_disk_space;
+use crate::machine::volume_disk;
 use crate::node::ThisNode;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, tcp};
@@ -23,6 +24,7 @@ pub(super) fn run_checks(
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
     let results = [
         ("disk", measure_disk_space(root).ok().map(|disk| upkeep::check_disk(disk, is_control_plane))),
+        ("volume-disk", volume_disk::check_disk(root, this_node.settings.addon_values.disk.as_deref())),
         ("etcd-space", is_control_plane.then(|| check_etcd(root, this_node)).flatten()),
         ("authorities", upkeep::check_authorities(certificates, now)),
         ("address", Some(upkeep::check_address(&node.name, node.address, tcp::has_address(node.address)))),
@@ -38,7 +40,7 @@ fn check_etcd(root: &SystemRoot, this_node: &ThisNode) -> Option<Result<String, 
 }
 
 fn check_registration(root: &SystemRoot, this_node: &ThisNode) -> Option<Result<String, String>> {
-    let file = files::list_directory(&root.path(CNI_CONFIG_DIR)).ok()?.pop()?;
+    let file = root.path(CNI_CONFIG_DIR).join(CNI_CONFIG_NAME);
     let (config, name) = (files::read_optional(&file).ok()??, &this_node.node.name);
     let node = this_node.api_client(root).ok()?.get_optional(&format!("/api/v1/nodes/{name}")).ok()?;
     Some(upkeep::check_registration(name, node.as_ref().map(parse_node).as_ref(), &String::from_utf8_lossy(&config)))

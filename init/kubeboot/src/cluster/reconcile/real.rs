@@ -93,7 +93,12 @@ fn real_api_server_enforces_policies_and_roles() {
     let _api = fixture::start_etcd_and_api_server(&root, &[program("ETCD"), program("KUBE_APISERVER")], folder.path());
     let admin_client = fixture::create_admin_client(&root);
     fixture::wait_for_api(&admin_client, folder.path());
-    apply_addons(&admin_client, &addons::build_addons(&founder.settings, &addons::AddOnInputs::default())).unwrap();
+    crate::cluster::inventory::apply_addons(
+        &admin_client,
+        &addons::build_addons(&founder.settings, &addons::AddOnInputs::default()),
+        true,
+    )
+    .unwrap();
     ensure_policies(&admin_client, &Default::default()).unwrap();
     let cluster = TestCluster { root, admin_client };
     check_node_cannot_redirect_pod_traffic(&cluster);

@@ -139,7 +139,12 @@ fn worker_joins_and_has_only_the_permissions_of_its_agent() {
 
     // With the node's credentials, request what a worker's agent and health checks need.
     let settings = Settings { addons: Vec::new(), ..Settings::default() };
-    reconcile::apply_addons(&admin, &addons::build_addons(&settings, &addons::AddOnInputs::default())).unwrap();
+    crate::cluster::inventory::apply_addons(
+        &admin,
+        &addons::build_addons(&settings, &addons::AddOnInputs::default()),
+        true,
+    )
+    .unwrap();
     admin.apply(&build_endpoint_slice()).unwrap();
     admin.apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "w-1"}})).unwrap();
     let api = create_node_client(&root);

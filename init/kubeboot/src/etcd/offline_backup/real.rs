@@ -123,8 +123,8 @@ fn restore_on_new_machine(root: &SystemRoot, archive: &[u8], release: &Path) -> 
 
 /// Does the agent's work on the older objects, and lets a worker join.
 fn check_agent_takes_over(root: &SystemRoot, this_node: &ThisNode, api: &Arc<ApiClient>) {
-    let inputs = AddOnInputs { has_name_servers: true, node_count: 1 };
-    reconcile::apply_addons(api, &addons::build_addons(&this_node.settings, &inputs)).unwrap();
+    let inputs = AddOnInputs { has_name_servers: true, node_count: 1, ..Default::default() };
+    crate::cluster::inventory::apply_addons(api, &addons::build_addons(&this_node.settings, &inputs), true).unwrap();
     reconcile::ensure_policies(api, &Default::default()).unwrap();
     let server = EnrolmentServer::new(root, this_node, Arc::new(RenewableApiClient::new(api.clone())), None).unwrap();
     server.prepare_objects().unwrap();

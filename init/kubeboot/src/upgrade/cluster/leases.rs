@@ -54,6 +54,7 @@ impl LeaseController {
         };
         let Ok(()) = store::update_object_with(api, |object| this.borrow_mut().read_nodes(api, object), advance)?;
         apply_marks(api, &object.state, &self.nodes)?;
+        store::unlabel_older_nodes(api, self.nodes.values())?;
         Ok(self.listed_count.try_into().unwrap_or(u32::MAX))
     }
 

@@ -9,6 +9,7 @@ use crate::sys::root::SystemRoot;
 use model::cluster_upgrade::object;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};
+use model::kubernetes::addons;
 use model::upgrade::{UpgradeOptions, scheduled_pod};
 use serde_json::json;
 
@@ -63,11 +64,20 @@ pub fn read_nodes<'a>(api: &ApiClient, names: impl Iterator<Item = &'a String>) 
 
 pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Result<(), HostError> {
     let mut patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(report)?}}});
+    patch["metadata"]["labels"] = json!({addons::NODE_LABEL: ""});
     // A trial that was cut short may have left it.
     if report.is_settled {
-        patch["metadata"]["labels"] = json!({scheduled_pod::NODE_LABEL: null});
+        patch["metadata"]["labels"][scheduled_pod::NODE_LABEL] = json!(null);
     }
     api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch).map(drop).context("can't report this node's release")
+}
+
+/// Takes the add-ons' pods from the nodes that have gone back to a release without their programs.
+pub fn unlabel_older_nodes<'a>(api: &ApiClient, nodes: impl Iterator<Item = &'a ClusterNode>) -> Result<(), ApiError> {
+    let patch = json!({"metadata": {"labels": {addons::NODE_LABEL: null}}});
+    let is_older = |node: &&ClusterNode| node.report.as_ref().is_some_and(|report| report.settings.is_none());
+    let mut labelled = nodes.filter(is_older).filter(|node| node.labels.contains_key(addons::NODE_LABEL));
+    labelled.try_for_each(|node| api.merge_patch(&format!("/api/v1/nodes/{}", node.name), &patch).map(drop))
 }
 
 /// Names a node that holds the upgrade lease. Returns none without an API server, so that a broken cluster can be

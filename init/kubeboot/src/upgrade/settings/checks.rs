@@ -77,7 +77,7 @@ pub fn check_effects(root: &SystemRoot, this_node: &ThisNode) -> Vec<HealthCheck
         let check = format!("issuer {}", issuer["url"].as_str().unwrap_or_default());
         results.push(build_result(check, result.map_err(HostError::from)));
     }
-    if !api.extra_sans.is_empty() {
+    if !api.list_further_names().is_empty() {
         results.push(build_result("api.extra-sans".to_owned(), check_api_certificate(root, this_node)));
     }
     results

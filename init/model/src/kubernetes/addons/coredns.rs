@@ -162,6 +162,15 @@ fn build_toleration(taint: &str) -> Value {
     })
 }
 
+pub(super) fn list_tolerations() -> Value {
+    json!([
+        {"key": "CriticalAddonsOnly", "operator": "Exists"},
+        {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"},
+        build_toleration("not-ready"),
+        build_toleration("unreachable"),
+    ])
+}
+
 fn build_pod_spec() -> Value {
     let port =
         |name: &str, number: u16, protocol: &str| json!({"name": name, "containerPort": number, "protocol": protocol});
@@ -175,12 +184,7 @@ fn build_pod_spec() -> Value {
                 "topologyKey": "kubernetes.io/hostname",
             },
         }]}},
-        "tolerations": [
-            {"key": "CriticalAddonsOnly", "operator": "Exists"},
-            {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"},
-            build_toleration("not-ready"),
-            build_toleration("unreachable"),
-        ],
+        "tolerations": list_tolerations(),
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [{

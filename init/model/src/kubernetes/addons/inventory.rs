@@ -13,6 +13,8 @@ use crate::kubernetes::addons::{AddOn, is_known_addon};
 
 /// The ConfigMap's path in the API.
 pub const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
+/// These hold users' data or other objects, which would be deleted with them. So they stay.
+const KEPT_KINDS: [&str; 4] = ["CustomResourceDefinition", "Namespace", "PersistentVolume", "PersistentVolumeClaim"];
 /// Label of every applied object. Its value is the add-on's name. An object without it is the user's.
 pub const ADDON_LABEL: &str = "kubeboot.local/addon";
 
@@ -46,6 +48,11 @@ impl ObjectReference {
         }
     }
 
+    /// Whether the object stays when it is dropped.
+    pub fn holds_data(&self) -> bool {
+        KEPT_KINDS.contains(&self.kind.as_str())
+    }
+
     /// Returns an object with only the fields that identify it.
     pub fn to_object(&self) -> Value {
         let mut metadata = json!({"name": self.name});
@@ -53,6 +60,13 @@ impl ObjectReference {
             metadata["namespace"] = json!(self.namespace);
         }
         json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": metadata})
+    }
+}
+
+impl std::fmt::Display for ObjectReference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.namespace.is_empty() { "" } else { "/" };
+        write!(f, "{} {}{separator}{}", self.kind, self.namespace, self.name)
     }
 }
 
@@ -70,7 +84,7 @@ pub fn label_objects(addon: &AddOn) -> Vec<Value> {
 pub fn list_objects(addons: &[AddOn]) -> Inventory {
     addons
         .iter()
-        .map(|addon| (addon.name.to_owned(), addon.objects.iter().map(ObjectReference::from_object).collect()))
+        .map(|addon| (addon.name.clone(), addon.objects.iter().map(ObjectReference::from_object).collect()))
         .collect()
 }
 
@@ -135,7 +149,7 @@ mod tests {
 
     fn addon(name: &'static str, objects: &[&str]) -> AddOn {
         let object = |object: &&str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": object}});
-        AddOn { name, objects: objects.iter().map(object).collect() }
+        AddOn { name: name.to_owned(), objects: objects.iter().map(object).collect() }
     }
 
     #[test]

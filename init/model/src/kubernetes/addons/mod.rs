@@ -1,26 +1,114 @@
 //! Objects that the agent keeps applied in the cluster with server-side apply.
+//!
+//! [`ADDONS`] is the table of the add-ons. [`selection`] says which of them a cluster has.
 
+mod addresses;
 pub mod admission;
+mod api_address;
 pub mod certificate_requests;
 pub mod coredns;
 pub mod inventory;
+mod metrics;
 pub mod node_networks;
+pub mod policies;
 pub mod rbac;
 pub mod removed_nodes;
+pub mod selection;
+pub mod storage;
+pub mod view;
+mod workload;
 
 use std::collections::BTreeMap;
 
+pub use addresses::DEFINITIONS_PATH;
 use serde_json::Value;
+pub use workload::{NODE_LABEL, PROGRAMS};
 
+use crate::kubernetes::addons::selection::Selection;
 use crate::newer_data::{NewerData, ReadError};
 use crate::settings::Settings;
 
-/// The add-ons that the setting `addons` can name.
-pub const ADDON_NAMES: [&str; 1] = [coredns::NAME];
+/// What switches an add-on on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Switch {
+    /// Its name in the setting `addons`. A new cluster has all of these.
+    Listed,
+    /// A value of `addresses.pool`.
+    Pool,
+    /// A value of `api.address`.
+    ApiAddress,
+}
+
+/// A row of [`ADDONS`].
+#[derive(Debug)]
+pub struct AddOnDefinition {
+    pub name: &'static str,
+    pub purpose: &'static str,
+    pub switch: Switch,
+    /// Whether it is applied while a founder boots. The others would delay the node, so they come once it is Ready.
+    pub is_urgent: bool,
+    build_objects: fn(&Settings, &AddOnInputs) -> Vec<Value>,
+}
+
+/// Every add-on, in the order in which they are applied.
+pub const ADDONS: [AddOnDefinition; 6] = [
+    AddOnDefinition {
+        name: coredns::NAME,
+        purpose: "the cluster's DNS (CoreDNS)",
+        switch: Switch::Listed,
+        is_urgent: true,
+        build_objects: coredns::build_objects,
+    },
+    AddOnDefinition {
+        name: "api-address",
+        purpose: "one address for the API, which moves between control planes",
+        switch: Switch::ApiAddress,
+        is_urgent: true,
+        build_objects: api_address::build_objects,
+    },
+    AddOnDefinition {
+        name: policies::NAME,
+        purpose: "NetworkPolicy (kube-network-policies)",
+        switch: Switch::Listed,
+        is_urgent: false,
+        build_objects: policies::build_objects,
+    },
+    AddOnDefinition {
+        name: storage::NAME,
+        purpose: "volumes on the nodes' disks, in the StorageClass local",
+        switch: Switch::Listed,
+        is_urgent: false,
+        build_objects: storage::build_objects,
+    },
+    AddOnDefinition {
+        name: "metrics",
+        purpose: "kubectl top and autoscaling (metrics-server)",
+        switch: Switch::Listed,
+        is_urgent: false,
+        build_objects: metrics::build_objects,
+    },
+    AddOnDefinition {
+        name: "addresses",
+        purpose: "addresses for Services of the type LoadBalancer (MetalLB)",
+        switch: Switch::Pool,
+        is_urgent: false,
+        build_objects: addresses::build_objects,
+    },
+];
+
+pub fn find_addon(name: &str) -> Option<&'static AddOnDefinition> {
+    ADDONS.iter().find(|addon| addon.name == name)
+}
+
+/// Returns the value of `addons` for a new cluster. A network plugin of the user's enforces policies by itself.
+pub fn list_default_addons(has_builtin_network: bool) -> Vec<String> {
+    let listed = ADDONS.iter().filter(|addon| addon.switch == Switch::Listed).map(|addon| addon.name);
+    listed.filter(|name| has_builtin_network || *name != policies::NAME).map(str::to_owned).collect()
+}
 
 /// Whether this release has the add-on. Any other name comes from a newer kubeboot.
 pub fn is_known_addon(name: &str) -> bool {
-    name == rbac::NAME || ADDON_NAMES.contains(&name)
+    name == rbac::NAME || find_addon(name).is_some()
 }
 
 /// Says for each name that this release does not know why it neither applies nor deletes that add-on.
@@ -32,8 +120,8 @@ pub fn describe_newer_addons<'a>(names: impl IntoIterator<Item = &'a String>) ->
 /// A named set of objects.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AddOn {
-    /// Its name in the setting `addons`, or [`rbac::NAME`].
-    pub name: &'static str,
+    /// Its name in [`ADDONS`], [`rbac::NAME`], or the name of a user's own manifests.
+    pub name: String,
     /// Its objects, in the order in which to apply them.
     pub objects: Vec<Value>,
 }
@@ -45,27 +133,40 @@ pub struct AddOnInputs {
     pub has_name_servers: bool,
     /// Number of nodes in the cluster. All numbers from two on have the same effect.
     pub node_count: usize,
+    /// The certificate of the authority that signs the kubelets' serving certificates, in PEM form.
+    pub kubelet_authority: String,
+    /// Whether the StorageClass of `storage` is to be the default one.
+    pub is_default_class: bool,
+    /// The objects in [`DEFINITIONS_PATH`].
+    pub metallb_definitions: Vec<Value>,
 }
 
-/// Builds all objects to apply: first those of every kubeboot cluster, then the add-ons of the settings in their
-/// order.
-pub fn build_addons(settings: &Settings, inputs: &AddOnInputs) -> Vec<AddOn> {
-    let mut addons = vec![AddOn { name: rbac::NAME, objects: rbac::build_objects() }];
-    for name in &settings.addons {
-        if name == coredns::NAME {
-            addons.push(AddOn { name: coredns::NAME, objects: coredns::build_objects(settings, inputs) });
-        }
+impl AddOnDefinition {
+    pub fn build(&self, settings: &Settings, inputs: &AddOnInputs) -> AddOn {
+        AddOn { name: self.name.to_owned(), objects: (self.build_objects)(settings, inputs) }
     }
-    addons
 }
+
+/// Builds all objects to apply: first those of every kubeboot cluster, then the add-ons that the settings switch on.
+pub fn build_addons(settings: &Settings, inputs: &AddOnInputs) -> Vec<AddOn> {
+    let mut objects = rbac::build_objects();
+    objects.push(metrics::build_authority_config_map(&inputs.kubelet_authority));
+    let selection = Selection::from_settings(settings);
+    let addons = ADDONS.iter().filter(|addon| selection.has(addon)).map(|addon| addon.build(settings, inputs));
+    [AddOn { name: rbac::NAME.to_owned(), objects }].into_iter().chain(addons).collect()
+}
+
+/// Load balancers send no traffic to a node with this label, and MetalLB announces no address from it.
+pub const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// Returns the labels of a control plane's Node that its kubelet must not set itself: kubeadm's and those of the
-/// settings.
+/// settings. Unlike with kubeadm, a control plane that runs users' pods takes their traffic too.
 pub fn build_control_plane_labels(settings: &Settings) -> BTreeMap<String, String> {
     let mut labels = settings.node.labels.clone();
     labels.insert("node-role.kubernetes.io/control-plane".to_owned(), String::new());
-    // As kubeadm does: external load balancers send no traffic for other Services to this node.
-    labels.insert("node.kubernetes.io/exclude-from-external-load-balancers".to_owned(), String::new());
+    if settings.node.taints.iter().any(|taint| !taint.ends_with(":PreferNoSchedule")) {
+        labels.insert(EXCLUDED_LABEL.to_owned(), String::new());
+    }
     labels
 }
 
@@ -77,8 +178,10 @@ mod tests {
     #[test]
     fn addon_objects_match_snapshots() {
         let mut settings = sample::settings();
-        settings.addons = vec!["coredns".into()];
-        for addon in build_addons(&settings, &AddOnInputs { has_name_servers: true, ..AddOnInputs::default() }) {
+        settings.addon_values.pool = vec!["192.0.2.240-192.0.2.250".into(), "192.0.2.7".into()];
+        settings.api.address = "192.0.2.9".parse().ok();
+        let inputs = AddOnInputs { has_name_servers: true, is_default_class: true, ..AddOnInputs::default() };
+        for addon in build_addons(&settings, &inputs) {
             let documents: Vec<String> = addon.objects.iter().map(yaml::to_string).collect();
             insta::assert_snapshot!(addon.name, documents.join("---\n"));
         }

@@ -195,6 +195,17 @@ pub const KEYS: &[SettingKey] = &[
         example: "host-network",
     },
     SettingKey {
+        name: "api.address",
+        value_type: ValueType::Text,
+        scope: Scope::Cluster,
+        effect: Effect::Restart(&[AGENT]),
+        expected: "an unused IP address on the control planes' network, or none",
+        default: "none",
+        doc: "One [address for the API](addons.md#one-address-for-the-api), which moves between the control planes. \
+              Their certificates and new kubeconfigs have it.",
+        example: "192.168.1.9",
+    },
+    SettingKey {
         name: "api.extra-sans",
         value_type: ValueType::List,
         scope: Scope::ControlPlane,
@@ -304,12 +315,12 @@ pub const KEYS: &[SettingKey] = &[
         name: "metrics.listen",
         value_type: ValueType::Text,
         scope: Scope::Node,
-        effect: Effect::Restart(&["kube-proxy", "etcd", API_SERVER, CONTROLLER_MANAGER, SCHEDULER, "kubelet"]),
+        effect: Effect::Restart(&["kube-proxy", "etcd", API_SERVER, CONTROLLER_MANAGER, SCHEDULER, "kubelet", AGENT]),
         expected: "loopback or network",
         default: "loopback",
         doc: "With `network`, Prometheus can scrape the node's address: ports 10257 (controller-manager) and 10259 \
-              (scheduler) with a token, and 10249 (kube-proxy) and 2381 (etcd) without one. So can everybody else \
-              who reaches the last two.",
+              (scheduler) with a token, and 10249 (kube-proxy), 2381 (etcd) and 7443 ([kubeboot](monitoring.md)) \
+              without one. So can everybody else who reaches the last three.",
         example: "network",
     },
     SettingKey {
@@ -330,8 +341,7 @@ pub const KEYS: &[SettingKey] = &[
         effect: SPLITS_NETWORK,
         expected: "vxlan, host-gw, wireguard or none",
         default: "vxlan",
-        doc: "How pods of different nodes reach each other; `none` leaves it to your own CNI plugin. Only such a plugin can \
-              enforce NetworkPolicy: kubeboot does not yet.",
+        doc: "How pods of different nodes reach each other; `none` leaves it to your own CNI plugin.",
         example: "vxlan",
     },
     SettingKey {
@@ -355,6 +365,17 @@ pub const KEYS: &[SettingKey] = &[
               NodePorts, load balancers and host ports need none of this. With the backend `host-gw` every neighbour reaches pods; \
               with `none` your own CNI plugin decides.",
         example: "192.168.0.0/16",
+    },
+    SettingKey {
+        name: "network.allow-to",
+        value_type: ValueType::List,
+        scope: Scope::Node,
+        effect: Effect::Restart(&[]),
+        expected: "an address block such as 192.168.7.0/24, at most 32 of them",
+        default: "none",
+        doc: "Networks in which pods may reach the ports 7440 to 7442, such as those of UniFi's cameras. Name no \
+              network with nodes: pods could use a join token there.",
+        example: "192.168.7.0/24",
     },
     SettingKey {
         name: "proxy.mode",
@@ -487,11 +508,44 @@ pub const KEYS: &[SettingKey] = &[
         name: "addons",
         value_type: ValueType::List,
         scope: Scope::Cluster,
-        effect: Effect::Never("control planes that differ would create and delete an add-on in turn"),
-        expected: "the name of an add-on: coredns",
-        default: "coredns",
-        doc: "Add-ons that are kept applied, in order. An empty value means none.",
-        example: "coredns",
+        effect: Effect::Restart(&[]),
+        expected: "the name of an add-on: coredns, policies, storage or metrics. The others are on when addresses.pool or \
+                   api.address has a value",
+        default: "all four, but with `network.backend=none` not `policies`; a cluster of an earlier release keeps its own",
+        doc: "The [add-ons](addons.md) that are kept applied. An empty value means none.",
+        example: "coredns,metrics",
+    },
+    SettingKey {
+        name: "addresses.pool",
+        value_type: ValueType::List,
+        scope: Scope::Cluster,
+        effect: Effect::Restart(&[]),
+        expected: "an address, a block such as 192.168.1.240/28, or a range such as 192.168.1.240-192.168.1.250; at \
+                   most 32 of them",
+        default: "none",
+        doc: "Unused addresses on the nodes' network, for [Services of the type LoadBalancer](addons.md#addresses).",
+        example: "192.168.1.240-192.168.1.250",
+    },
+    SettingKey {
+        name: "storage.max-percent",
+        value_type: ValueType::Text,
+        scope: Scope::Cluster,
+        effect: Effect::Restart(&[]),
+        expected: "a number from 0 to 85",
+        default: "50",
+        doc: "How much of a node's `/var` its [volumes](addons.md#storage) may have together.",
+        example: "70",
+    },
+    SettingKey {
+        name: "storage.disk",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: Effect::Reboot,
+        expected: "the path of a disk, such as /dev/disk/by-id/ata-Samsung_SSD_S3Z9NB0K, or none",
+        default: "none",
+        doc: "A [second disk](addons.md#a-second-disk) for the node's new volumes. An empty one is formatted. One with \
+              a partition table or a file system that kubeboot did not make is left alone.",
+        example: "/dev/vdb",
     },
     SettingKey {
         name: "manifests",

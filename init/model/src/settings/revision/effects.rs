@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
+use crate::kubernetes::addons::selection::Selection;
 use crate::kubernetes::static_pods::POD_NAMES;
 use crate::kubernetes::{RenderContext, RenderedFile, render_agent_files, render_boot_files};
 use crate::paths;
@@ -33,6 +34,10 @@ pub fn hold_back_for_boot(wanted: &mut Settings, running: &Settings) -> Vec<Stri
     if std::mem::replace(&mut wanted.network.mtu, running.network.mtu) != running.network.mtu {
         pending.push("network.mtu".to_owned());
     }
+    if std::mem::replace(&mut wanted.addon_values.disk, running.addon_values.disk.clone()) != running.addon_values.disk
+    {
+        pending.push("storage.disk".to_owned());
+    }
     let is_static = |field| {
         running.programs.kubelet.get(field).and_then(Value::as_str).is_some_and(|it| it.eq_ignore_ascii_case("static"))
     };
@@ -54,9 +59,10 @@ fn ignore_marks(wanted: &Settings, running: &Settings) -> Settings {
     settings
 }
 
-/// Whether anything on the machine changes.
+/// Whether anything on the machine changes. The objects of add-ons follow when all nodes have the revision.
 pub fn needs_trial(running: &Settings, wanted: &Settings) -> bool {
-    ignore_marks(wanted, running) != *running
+    let selection = Selection { api_address: wanted.api.address, ..Selection::from_settings(running) };
+    selection.lay_over(&ignore_marks(wanted, running)) != *running
 }
 
 pub fn render_all_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {

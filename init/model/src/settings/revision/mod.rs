@@ -19,13 +19,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::kubernetes::addons::build_control_plane_labels;
+use crate::kubernetes::addons::{build_control_plane_labels, selection};
 use crate::release::manifest::Digest;
-use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Scope};
+use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Scope, SettingKey};
 use crate::settings::{Role, Settings};
 
 /// What a node must support to take a revision of this release. A release that adds a key raises it.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 /// The label of a Node that vouches for the record of the labels and taints that it has from a revision.
 pub const DIGEST_LABEL: &str = "node-restriction.kubernetes.io/kubeboot-marks";
 /// The longest text, in bytes. The cluster's upgrade object holds two revisions.
@@ -64,8 +64,11 @@ pub fn derive_secret_version(secret: &Value) -> String {
 
 impl Part {
     fn select_values(&self, is_control_plane: bool) -> Values {
-        let applies =
-            |key: &str| is_control_plane || keys::find_key(key).is_none_or(|it| it.scope != Scope::ControlPlane);
+        // Of the add-ons, a worker only has to know whether the cluster has DNS.
+        let is_for_workers = |key: &SettingKey| {
+            key.scope != Scope::ControlPlane && (key.name == "addons" || !selection::KEYS.contains(&key.name))
+        };
+        let applies = |key: &str| is_control_plane || keys::find_key(key).is_none_or(is_for_workers);
         self.values.iter().filter(|(key, _)| applies(key)).map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 

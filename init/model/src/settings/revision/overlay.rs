@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::kubelet::is_same_taint;
 use crate::release::manifest::Digest;
+use crate::settings::addons::find_address_conflict;
 use crate::settings::keys::{self, CREDENTIALS_KEY, CREDENTIALS_SECRET_KEY, Effect};
 use crate::settings::programs::merge_values;
 use crate::settings::revision::Values;
@@ -61,7 +62,7 @@ impl Overlay {
         let kept = own.node.taints.iter().filter(|own| !taints.iter().any(|taint| is_same_taint(taint, own)));
         taints.extend(kept.cloned().collect::<Vec<_>>());
         validate_stored_settings(&settings).map_err(|errors| errors[0].to_string())?;
-        Ok(settings)
+        find_address_conflict(&settings, &[]).map_or(Ok(settings), |conflict| Err(conflict.to_string()))
     }
 
     /// Returns the value that all layers together give to each key.

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::kubernetes::addons::selection;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Effect, URL_KEYS};
 use crate::settings::pinned::flatten_settings;
 use crate::settings::revision::{DIGEST_LABEL, FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
@@ -42,6 +43,9 @@ impl Revision {
         for mut group in groups {
             let selector = parse_selector(&take_entry(&mut group, "match").unwrap_or_default());
             let values = parse_values(&group, &mut errors);
+            let expected = "it before the first [[nodes]], because add-ons belong to the whole cluster";
+            let misplaced = selection::KEYS.iter().filter(|key| values.contains_key(**key));
+            errors.extend(misplaced.map(|key| build_error(key, group.line, "a value for some nodes", expected)));
             match selector {
                 Ok(part) => parts.push(Part { values, ..part }),
                 Err(actual) => errors.push(build_error("nodes", group.line, actual, EXPECTED_MATCH)),

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
-
+use crate::kubernetes::manifests::parse_objects;
 use crate::settings::keys::{self, CREDENTIALS_KEY, ValueType};
 use crate::settings::programs::{CloudProvider, Document, Flags, MetricsListener, ProgramSettings};
 use crate::settings::upstream::{Mistake, check_feature_gate, check_flag, convert_document};
@@ -13,6 +12,7 @@ use crate::settings::{ApiSettings, InputValue, Origin, SettingError, file_policy
 impl Validator {
     pub(super) fn parse_api(&mut self) -> ApiSettings {
         ApiSettings {
+            address: self.parse_api_address(),
             extra_sans: self.parse_list("api.extra-sans", syntax::is_san),
             extra_args: self.parse_flags("api.extra-args", "kube-apiserver"),
             authentication: self.parse_document("api.authentication"),
@@ -89,28 +89,12 @@ impl Validator {
     fn parse_manifests(&mut self) -> Vec<String> {
         let texts = self.parse_list("manifests", |_| true);
         let check = |(index, text): (usize, &String)| {
-            let actual = format!("{} in entry {}", find_manifest_fault(text)?, index + 1);
+            let actual = format!("{} in entry {}", parse_objects(text).err()?, index + 1);
             Some(Mistake::new("", actual, Self::expected("manifests")))
         };
         self.add_mistakes("manifests", texts.iter().enumerate().filter_map(check));
         texts
     }
-}
-
-fn find_manifest_fault(text: &str) -> Option<String> {
-    // kubectl reads the objects. It takes the last of two equal keys, which charts do produce.
-    let options = serde_saphyr::options! { duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins };
-    let objects: Vec<Value> = match serde_saphyr::from_multiple_with_options(text, options) {
-        Ok(objects) => objects,
-        Err(error) => return Some(format!("invalid YAML at line {}", error.location().map_or(1, |it| it.line()))),
-    };
-    let is_named = |object: &Value| object["metadata"]["name"].is_string() || object["items"].is_array();
-    let is_object =
-        |it: &Value| it.is_null() || (it["apiVersion"].is_string() && it["kind"].is_string() && is_named(it));
-    objects
-        .iter()
-        .position(|object| !is_object(object))
-        .map(|index| format!("no complete object as document {}", index + 1))
 }
 
 fn is_sysctl(name: &str, value: &str) -> bool {

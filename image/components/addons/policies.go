@@ -1,0 +1,137 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"net/netip"
+	"sync/atomic"
+	"time"
+
+	appsv1 "k8s.io/api/apps/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/fields"
+	"k8s.io/apimachinery/pkg/util/wait"
+	"k8s.io/client-go/informers"
+	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/tools/cache"
+	"k8s.io/klog/v2"
+	"sigs.k8s.io/kube-network-policies/pkg/networkpolicy"
+)
+
+const (
+	policiesDaemonSet = "kube-network-policies"
+	// nodeLabel marks the nodes whose release has this program.
+	nodeLabel      = "kubeboot.local/addons"
+	policyQueue    = 98
+	upkeepInterval = 2 * time.Second
+)
+
+// runPolicies runs the controller of kube-network-policies. Its rules send the first packet of each connection of a
+// selected pod to a netfilter queue, where it waits for the verdict. Without this program, such packets are dropped.
+//
+// Beside upstream's own main, it
+//   - leaves the rules in place when it stops, unless it will not come back,
+//   - isolates a pod before its first container starts, also after a boot (policy_rules.go),
+//   - and watches the cluster's pods only once there is a policy.
+func runPolicies(ctx context.Context) error {
+	node := flag.String("node", "", "this node's name")
+	var rules policyRules
+	flag.StringVar(&rules.bootLink, "boot-link", "", "a link that the node's firewall includes")
+	flag.StringVar(&rules.bootRules, "boot-rules", "", "the target of that link")
+	flag.Parse()
+	client, err := connect()
+	if err != nil {
+		return err
+	}
+	isDisabled := watchDaemonSet(client)
+	// Upstream's controller removes its rules when its context ends, so it gets one that never does.
+	err = enforcePolicies(ctx, context.Background(), client, *node, rules)
+	if ctx.Err() == nil {
+		return err
+	}
+	if isDisabled.Load() || hasLostLabel(client, *node) {
+		return rules.removeAll()
+	}
+	return nil
+}
+
+func enforcePolicies(ctx, forever context.Context, client kubernetes.Interface, node string, rules policyRules) error {
+	factory := informers.NewSharedInformerFactory(client, 0)
+	policies := factory.Networking().V1().NetworkPolicies()
+	known := policies.Informer()
+	hasPolicies := func() bool { return len(known.GetStore().ListKeys()) > 0 }
+	factory.Start(forever.Done())
+	if !cache.WaitForCacheSync(ctx.Done(), known.HasSynced) {
+		return ctx.Err()
+	}
+	if !hasPolicies() {
+		klog.Info("The cluster has no NetworkPolicy")
+		if err := rules.removeAll(); err != nil {
+			return err
+		}
+		isWanted := func(context.Context) (bool, error) { return hasPolicies(), nil }
+		if err := wait.PollUntilContextCancel(ctx, 100*time.Millisecond, true, isWanted); err != nil {
+			return err
+		}
+	}
+
+	sandboxes := newSandboxes(func(namespace string, addresses []netip.Addr) error {
+		if found, _ := known.GetIndexer().IndexKeys(cache.NamespaceIndex, namespace); len(found) == 0 {
+			return nil
+		}
+		return rules.queueNewPod(addresses)
+	})
+	pods, namespaces := podInformer{factory.Core().V1().Pods(), sandboxes}, factory.Core().V1().Namespaces()
+	// Linux 6.12 has mended the race of DNS packets for which upstream has further rules.
+	config := networkpolicy.Config{NodeName: node, QueueID: policyQueue, NFTableName: policyTable, NRIdisabled: true}
+	enforcer, err := networkpolicy.NewController(client, policies, namespaces, pods, nil, nil, nil, nil, config)
+	if err != nil {
+		return err
+	}
+	factory.Start(forever.Done())
+	go sandboxes.follow(ctx)
+	stopped := make(chan error, 1)
+	go func() { stopped <- enforcer.Run(forever) }()
+	if !cache.WaitForCacheSync(ctx.Done(), pods.Informer().HasSynced, namespaces.Informer().HasSynced) {
+		return ctx.Err()
+	}
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case err := <-stopped:
+			return fmt.Errorf("cannot enforce policies: %w", errors.Join(err, errors.New("the controller has stopped")))
+		case <-time.After(upkeepInterval):
+			if err := rules.prepareNextBoot(hasPolicies()); err != nil {
+				klog.Error(err)
+			}
+		}
+	}
+}
+
+// watchDaemonSet returns whether the add-on's DaemonSet was deleted. A request at the program's end would come too
+// late, because its rights are deleted too.
+func watchDaemonSet(client kubernetes.Interface) *atomic.Bool {
+	var isDeleted atomic.Bool
+	byName := fields.OneTermEqualSelector("metadata.name", policiesDaemonSet)
+	_, watcher := cache.NewInformerWithOptions(cache.InformerOptions{
+		ListerWatcher: cache.NewListWatchFromClient(client.AppsV1().RESTClient(), "daemonsets", systemNamespace, byName),
+		ObjectType:    &appsv1.DaemonSet{},
+		Handler: cache.ResourceEventHandlerFuncs{
+			AddFunc:    func(any) { isDeleted.Store(false) },
+			DeleteFunc: func(any) { isDeleted.Store(true) },
+		},
+	})
+	go watcher.Run(wait.NeverStop)
+	return &isDeleted
+}
+
+// hasLostLabel is true if the node has gone back to a release that could not remove the rules.
+func hasLostLabel(client kubernetes.Interface, name string) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	node, err := client.CoreV1().Nodes().Get(ctx, name, metav1.GetOptions{})
+	return err == nil && !metav1.HasLabel(node.ObjectMeta, nodeLabel)
+}

@@ -1,0 +1,196 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"sync"
+
+	"golang.org/x/sys/unix"
+	"k8s.io/apimachinery/pkg/api/resource"
+)
+
+// A volume is the directory ROOT/NAME/data, or ROOT/disk/NAME/data if the node has a disk for volumes. NAME has a
+// project quota of the volume's size, and no pod sees it. The quotas are the only record of the sizes.
+const (
+	diskFolder = "disk"
+	dataFolder = "data"
+	// The kubelet takes its projects from 2^20 on.
+	firstProject = 1 << 30
+	maxVolumes   = 1 << 16
+	// minSize leaves room for the two directories, which count too.
+	minSize   = 1 << 20
+	minInodes = 1024
+	// keptBytes of /var are never promised: etcd's default quota of 2 GiB, two releases, and logs.
+	keptBytes = 3 << 30
+	// The kubelet evicts pods when less than 15% of /var is free.
+	usablePercent = 85
+	// diskPercent of a disk for volumes may be promised. ext4 needs some for itself.
+	diskPercent = 98
+)
+
+// limitOnVar returns how many bytes all volumes on a /var of this size may have together.
+func limitOnVar(size int64, percent int64) int64 {
+	return max(0, min(size/100*percent, size/100*usablePercent-keptBytes))
+}
+
+type noRoomError struct {
+	wanted, left int64
+}
+
+func (e noRoomError) Error() string {
+	format := func(bytes int64) string { return resource.NewQuantity(bytes>>20<<20, resource.BinarySI).String() }
+	return fmt.Sprintf("the volume needs %s more, and this node has %s left for volumes. Ask for less, delete a claim, "+
+		"or change the setting storage.disk or storage.max-percent", format(e.wanted), format(e.left))
+}
+
+type volumeStore struct {
+	root string
+	// percent of /var may be promised.
+	percent int64
+	mutex   sync.Mutex
+}
+
+// area is the place of volumes on one file system.
+type area struct {
+	path string
+	// left is how many bytes are not promised yet.
+	left          int64
+	bytesPerInode uint64
+}
+
+// selectFolder returns where new volumes go. The node makes the disk's folder only if its settings name a disk.
+func (s *volumeStore) selectFolder() string {
+	disk := filepath.Join(s.root, diskFolder)
+	if _, err := os.Stat(disk); errors.Is(err, fs.ErrNotExist) {
+		return s.root
+	}
+	return disk
+}
+
+func (s *volumeStore) openArea(folder string) (area, error) {
+	var here, root unix.Statfs_t
+	if err := errors.Join(unix.Statfs(folder, &here), unix.Statfs(s.root, &root)); err != nil {
+		return area{}, fmt.Errorf("cannot read the size of %s: %w", folder, err)
+	}
+	size := int64(here.Blocks) * here.Bsize
+	found := area{path: folder, left: limitOnVar(size, s.percent), bytesPerInode: max(1, uint64(size)/max(1, here.Files))}
+	if folder != s.root {
+		if here.Fsid == root.Fsid {
+			return area{}, errors.New("the disk of the setting storage.disk is not mounted. `kubeboot --node NAME status` says why")
+		}
+		found.left = size / 100 * diskPercent
+	}
+	volumes, err := filepath.Glob(filepath.Join(folder, "pvc-*"))
+	for _, volume := range volumes {
+		size, err := readSize(volume)
+		if err != nil {
+			return area{}, err
+		}
+		found.left = max(0, found.left-size)
+	}
+	return found, err
+}
+
+// readSize returns 0 for a volume that has no quota yet.
+func readSize(volume string) (int64, error) {
+	project, err := readProject(volume)
+	if err != nil || project == 0 {
+		return 0, err
+	}
+	found, err := readQuota(volume, project)
+	return int64(found.blockLimit) * quotaBlock, err
+}
+
+func (s *volumeStore) measureRoom() (int64, error) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	found, err := s.openArea(s.selectFolder())
+	return found.left, err
+}
+
+// locate returns the path of a volume's data: where it is, or else where a new one goes.
+func (s *volumeStore) locate(name string) string {
+	if _, err := os.Stat(filepath.Join(s.root, name)); err == nil {
+		return filepath.Join(s.root, name, dataFolder)
+	}
+	return filepath.Join(s.selectFolder(), name, dataFolder)
+}
+
+// ensure makes a volume, finishes one that was interrupted, or lets one grow.
+func (s *volumeStore) ensure(data string, size int64) error {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	volume, size := filepath.Dir(data), max(size, minSize)
+	place, err := s.openArea(filepath.Dir(volume))
+	if err != nil {
+		return err
+	}
+	current, err := readSize(volume)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if size-current > place.left {
+		return noRoomError{size - current, place.left}
+	}
+	if err := os.MkdirAll(volume, 0o700); err != nil {
+		return err
+	}
+	project, err := ensureProject(volume)
+	if err != nil {
+		return err
+	}
+	// A pod of any user may write, as in an emptyDir.
+	if err := os.Mkdir(data, 0o700); err == nil || current == 0 {
+		if err := os.Chmod(data, 0o777); err != nil {
+			return err
+		}
+	}
+	// Inodes are shared like bytes, because etcd needs both.
+	return writeQuota(volume, project, max(size, current), max(minInodes, uint64(size)/place.bytesPerInode))
+}
+
+func ensureProject(volume string) (uint32, error) {
+	if project, err := readProject(volume); err != nil || project != 0 {
+		return project, err
+	}
+	for project := uint32(firstProject); project < firstProject+maxVolumes; project++ {
+		found, err := readQuota(volume, project)
+		if err != nil {
+			return 0, err
+		}
+		if found.usedInodes == 0 {
+			return project, setProject(volume, project)
+		}
+	}
+	return 0, fmt.Errorf("this node has %d volumes, which is the limit", maxVolumes)
+}
+
+// remove deletes a volume with its data. Its project is free once no file counts for it.
+func (s *volumeStore) remove(data string) error {
+	volume := filepath.Dir(data)
+	s.mutex.Lock()
+	_, err := s.openArea(filepath.Dir(volume))
+	s.mutex.Unlock()
+	if err != nil {
+		return err
+	}
+	// This may take minutes, in which other volumes can be made.
+	if err := os.RemoveAll(data); err != nil {
+		return err
+	}
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if err := os.RemoveAll(volume); err != nil {
+		return err
+	}
+	return flushParent(volume)
+}
+
+// isOwnPath is true only for a path that locate can return for this name. Anybody who may edit PersistentVolumes could
+// otherwise have any directory deleted.
+func (s *volumeStore) isOwnPath(name, data string) bool {
+	return data == filepath.Join(s.root, name, dataFolder) || data == filepath.Join(s.root, diskFolder, name, dataFolder)
+}

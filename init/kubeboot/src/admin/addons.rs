@@ -1,0 +1,47 @@
+//! Handles `kubeboot addon list` and `kubeboot addon apply`. The other subcommands change the cluster's settings.
+
+use model::exit::Exit;
+use model::kubernetes::addons::AddOn;
+use model::kubernetes::manifests;
+use protocol::admin::RequestError;
+use protocol::admin::redact::redact_line;
+
+use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, run_with_keepalives};
+use crate::admin::output::{AnswerSink, write_json};
+use crate::cluster::{addons, inventory};
+use crate::node::ThisNode;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+
+pub(super) fn write_list(root: &SystemRoot, this_node: &ThisNode, sink: &mut dyn AnswerSink) -> MaintenanceResult {
+    let list = run_with_keepalives(sink, || addons::list_addons(root, this_node, &this_node.api_client(root)?))?;
+    Ok(write_json(sink, &list)?)
+}
+
+pub(super) fn apply_manifests(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    (name, length): (&str, u64),
+    purge: bool,
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let mut text = zeroize::Zeroizing::new(vec![0; length as usize]);
+    if !text.is_empty() {
+        sink.read_upload(0, &mut text).map_err(HostError::from)?;
+    }
+    let summary = "The manifests were not applied";
+    let mut objects = manifests::parse_json_objects(&text).map_err(|found| {
+        MaintenanceError::Explained(RequestError::new(Exit::BadInput, summary, found, "correct the file."))
+    })?;
+    manifests::sort_for_applying(&mut objects);
+    let wanted = AddOn { name: name.to_owned(), objects };
+    let apply = || inventory::apply_own_manifests(&this_node.api_client(root)?, wanted, purge);
+    let applied = run_with_keepalives(sink, apply).map_err(|error| {
+        // The API server may go on to quote the object, which may be a Secret.
+        let reason: String = error.to_string().chars().take_while(|it| *it != '{').take(600).collect();
+        let error =
+            RequestError::new(Exit::Failure, summary, redact_line(&reason), "correct the cause, and run it again.");
+        MaintenanceError::Explained(error.with_state("The objects before this one are applied. Nothing was removed."))
+    })?;
+    Ok(write_json(sink, &applied)?)
+}

@@ -1,0 +1,71 @@
+//! `kubeboot addon apply`: sends a user's manifests to a control plane.
+
+use std::path::Path;
+
+use model::exit::Exit;
+use model::kubernetes::manifests::{AppliedObjects, MAX_TEXT_LENGTH, parse_objects};
+use protocol::admin::AdminRequest;
+use protocol::admin::maintenance::MaintenanceRequest;
+use serde_json::Value;
+
+use crate::boot::CommandError;
+use crate::cli::OutputFormat;
+use crate::cli::output::{build_error, print_result};
+use crate::cli::rollout::ControlPlanes;
+use crate::cli::settings::{STATUS, send_text};
+use crate::cli::target::Target;
+use crate::sources;
+
+const SUMMARY: &str = "The manifests were not applied";
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// A file with objects in YAML or JSON; - is the standard input. Repeat it for more
+    #[arg(long, short, value_name = "FILE", required_unless_present = "empty")]
+    filename: Vec<String>,
+    /// What the cluster remembers these objects by [default: the only file's name, without its ending]
+    #[arg(long)]
+    name: Option<String>,
+    /// Delete the objects that this name had earlier and has no more, except claims, volumes, namespaces and
+    /// CustomResourceDefinitions
+    #[arg(long, alias = "prune")]
+    purge: bool,
+    /// Apply no object, so that --purge deletes all of this name
+    #[arg(long, conflicts_with = "filename", requires_all = ["name", "purge"])]
+    empty: bool,
+}
+
+fn read_objects(file: &str) -> Result<Vec<Value>, CommandError> {
+    let text = sources::read_text_up_to(file, MAX_TEXT_LENGTH)
+        .map_err(|error| build_error(Exit::BadInput, SUMMARY, error, "name a readable file."))?;
+    // A program that fails in a pipe leaves an empty text, which must not purge everything.
+    let objects = parse_objects(&text).and_then(|it| if it.is_empty() { Err("no object".to_owned()) } else { Ok(it) });
+    objects.map_err(|found| {
+        let reason = format!("{file}: found {found}, expected objects with apiVersion, kind and metadata.name");
+        build_error(Exit::BadInput, SUMMARY, reason, "correct the file.")
+    })
+}
+
+pub(super) fn apply_files(args: &Args, target: &Target, output: OutputFormat) -> Result<(), CommandError> {
+    let name = match (&args.name, &args.filename[..]) {
+        (Some(name), _) => name.clone(),
+        (None, [file]) if file != "-" => {
+            Path::new(file).file_stem().unwrap_or_default().to_string_lossy().to_lowercase().replace(['_', ' '], "-")
+        }
+        _ => return Err(build_error(Exit::BadInput, SUMMARY, "no single file gives them a name", "add --name NAME.")),
+    };
+    let objects = args.filename.iter().map(|file| read_objects(file)).collect::<Result<Vec<_>, _>>()?.concat();
+    let text = Value::from(objects).to_string();
+    let request = MaintenanceRequest::AddonApply { name: name.clone(), length: text.len() as u64, purge: args.purge };
+    AdminRequest::Maintenance(request.clone()).validate()?;
+    let changes: AppliedObjects =
+        send_text(ControlPlanes::find(target, STATUS)?.0.choose_reachable()?, request, &text)?;
+    let lists = [
+        (&changes.removed, "removed"),
+        (&changes.outdated, "left, until --purge:"),
+        (&changes.kept, "kept, because it may hold data:"),
+    ];
+    let lines =
+        lists.into_iter().flat_map(|(objects, verb)| objects.iter().map(move |object| format!("\n  {verb} {object}")));
+    print_result(output, &changes, &format!("{name}: {} objects applied{}", changes.applied, lines.collect::<String>()))
+}

@@ -1,0 +1,69 @@
+//! The status as metrics (`docs/monitoring.md`).
+
+use model::etcd::backup_schedule::{BackupStatus, STATUS_PATH};
+use model::health::metrics::Metrics;
+
+use crate::cli::status::Status;
+use crate::node::ThisNode;
+use crate::sys::root::SystemRoot;
+use crate::upgrade::cluster::store;
+
+pub(super) fn format_metrics(root: &SystemRoot, status: &Status) -> String {
+    let mut metrics = Metrics::default();
+    metrics.add("status_timestamp_seconds", "When these values were gathered.", Some(status.now));
+    let identity = status.node.as_ref().zip(status.release.as_ref());
+    let labels =
+        identity.map(|(node, release)| [("node", &*node.name), ("role", &node.role), ("release", &release.version)]);
+    metrics.add_series("node_info", "The node, its role and its release.", labels.map(|labels| (labels, 1)));
+    let checks = status.checks.iter().chain(&status.upkeep).map(|it| ([("check", &*it.check)], it.pass.into()));
+    metrics.add_series("check_passing", "Whether a check of kubeboot status passes.", checks);
+    let ends = status.certificates.iter().map(|it| ([("name", &*it.name)], it.validity.map_or(0, |it| it.not_after)));
+    metrics.add_series("certificate_expiry_timestamp_seconds", "When a certificate ends; 0 if it can't be read.", ends);
+    let renewals = status.certificates.iter().filter_map(|it| Some(([("name", &*it.name)], it.renew_at?)));
+    metrics.add_series("certificate_renewal_timestamp_seconds", "When a certificate is due for renewal.", renewals);
+    let upgrade = &status.upgrade;
+    metrics.add("upgrade_running", "Whether this machine is being upgraded.", Some(upgrade.activity.is_some().into()));
+    let has_failed = upgrade.recovery_problem.is_some();
+    metrics.add("upgrade_recovery_failed", "Whether the node is unhealthy after a rollback.", Some(has_failed.into()));
+    let is_api_ready = status.checks.iter().any(|it| it.check == "api" && it.pass);
+    if let Some(this_node) = ThisNode::load(root).ok().filter(|node| node.is_control_plane() && is_api_ready) {
+        add_cluster_metrics(&mut metrics, root, &this_node);
+    }
+    metrics.into_text()
+}
+
+/// Leaves out what the API server does not tell.
+fn add_cluster_metrics(metrics: &mut Metrics, root: &SystemRoot, this_node: &ThisNode) {
+    let Ok(api) = this_node.api_client(root) else { return };
+    if let Ok(state) = store::read_object(&api).map(|object| object.state) {
+        let by_kind = |values: [bool; 2]| {
+            ["release", "settings"].map(|kind| [("kind", kind)]).into_iter().zip(values.map(u64::from))
+        };
+        let running = [state.find_running_rollout().is_some(), state.is_settings_rollout_running()];
+        metrics.add_series("rollout_running", "Whether the cluster takes a release or a revision.", by_kind(running));
+        let stopped = [
+            state.rollout.as_ref().is_some_and(|it| it.failure.is_some()),
+            state.settings.as_ref().is_some_and(|it| it.failure.is_some()) || state.settings_problem.is_some(),
+        ];
+        metrics.add_series(
+            "rollout_failed",
+            "Whether a rollout has stopped, and waits for an admin.",
+            by_kind(stopped),
+        );
+        metrics.add(
+            "upgrades_available",
+            "How many newer versions the channel offers.",
+            Some(state.available.len() as u64),
+        );
+    }
+    if let Ok(Some(backups)) =
+        api.get_optional(STATUS_PATH).map(|found| found.as_ref().map(BackupStatus::from_config_map))
+    {
+        metrics.add(
+            "backup_success_timestamp_seconds",
+            "When the last scheduled backup was stored.",
+            Some(backups.last_success),
+        );
+        metrics.add("backup_attempt_timestamp_seconds", "When one was last tried.", Some(backups.last_attempt));
+    }
+}

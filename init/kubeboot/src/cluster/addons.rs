@@ -1,0 +1,91 @@
+//! Finds out which add-ons the cluster is to have, and how they are.
+
+use model::cluster_upgrade::UpgradeState;
+use model::kubernetes::addons::inventory::{self, ObjectReference, belongs_to_addon};
+use model::kubernetes::addons::selection::{CONFIG_MAPS_PATH, FIRST_VALUES, Selection};
+use model::kubernetes::addons::view::{AddOnList, AddOnStatus, count_pods};
+use model::kubernetes::addons::{ADDONS, AddOn, AddOnInputs, DEFINITIONS_PATH, coredns, rbac, storage};
+use model::kubernetes::manifests::{self, INVENTORY_LABEL, INVENTORY_PREFIX};
+use model::paths;
+use model::settings::revision::Revision;
+
+use crate::api_client::{ApiClient, ApiError};
+use crate::cluster::inventory::find_object;
+use crate::cluster::{dns, reconcile};
+use crate::node::ThisNode;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::upgrade::cluster::store;
+
+/// Returns the values of the cluster's first boot with a revision over them. The first control plane to ask stores its
+/// own as the former.
+pub fn read_selection(
+    api: &ApiClient,
+    this_node: &ThisNode,
+    revision: Option<&Revision>,
+) -> Result<Selection, HostError> {
+    let config_map = match api.get_optional(&format!("{CONFIG_MAPS_PATH}/{FIRST_VALUES}"))? {
+        Some(existing) => existing,
+        None => api.post(CONFIG_MAPS_PATH, &Selection::from_settings(&this_node.pinned.settings).to_config_map())?,
+    };
+    Selection::from_config_map(&config_map).and_then(|first| first.revise(revision)).map_err(HostError::unexpected)
+}
+
+/// Returns the selection that the newest revision leads to, even if not all nodes have it yet.
+pub fn read_newest_selection(
+    api: &ApiClient,
+    this_node: &ThisNode,
+    state: &UpgradeState,
+) -> Result<Selection, HostError> {
+    read_selection(api, this_node, state.settings.as_ref().map(|rollout| &rollout.revision))
+}
+
+pub fn gather_inputs(root: &SystemRoot, api: &ApiClient, selection: &Selection) -> Result<AddOnInputs, HostError> {
+    let read = |path: &str| std::fs::read_to_string(root.path(path)).context(path);
+    let definitions = if selection.pool.is_empty() { String::new() } else { read(DEFINITIONS_PATH)? };
+    Ok(AddOnInputs {
+        has_name_servers: !dns::read_name_servers(root).is_empty(),
+        node_count: reconcile::count_nodes_up_to_two(api)?,
+        kubelet_authority: read(&format!("{}/kubelet-serving-ca.crt", paths::PKI))?,
+        is_default_class: storage::is_default_class(&api.get(storage::CLASSES_PATH)?),
+        metallb_definitions: manifests::parse_objects(&definitions)
+            .map_err(HostError::unexpected)
+            .context(DEFINITIONS_PATH)?,
+    })
+}
+
+/// Finds an object of the user's that the add-on would take over, and delete one day: most likely the user has
+/// installed the same program. CoreDNS has always been applied without this question.
+pub fn find_conflict(api: &ApiClient, addon: &AddOn) -> Result<Option<String>, ApiError> {
+    for object in addon.objects.iter().filter(|_| ![rbac::NAME, coredns::NAME].contains(&addon.name.as_str())) {
+        let reference = ObjectReference::from_object(object);
+        if reference.kind != "Namespace"
+            && find_object(api, object)?.is_some_and(|(_, it)| !belongs_to_addon(&it, &addon.name))
+        {
+            return Ok(Some(reference.to_string()));
+        }
+    }
+    Ok(None)
+}
+
+pub fn list_addons(root: &SystemRoot, this_node: &ThisNode, api: &ApiClient) -> Result<AddOnList, HostError> {
+    let selection = read_newest_selection(api, this_node, &store::read_object(api)?.state)?;
+    let (settings, inputs) = (selection.lay_over(&this_node.settings), gather_inputs(root, api, &selection)?);
+    let recorded = inventory::parse_config_map(api.get_optional(inventory::PATH)?.as_ref());
+    let mut addons = Vec::new();
+    for definition in &ADDONS {
+        let (addon, applied) = (definition.build(&settings, &inputs), recorded.contains_key(definition.name));
+        let (mut ready_pods, mut wanted_pods) = (0, 0);
+        for workload in addon.objects.iter().filter(|it| applied && it["apiVersion"] == "apps/v1") {
+            let (ready, wanted) = find_object(api, workload)?.map_or((0, 1), |(_, existing)| count_pods(&existing));
+            (ready_pods, wanted_pods) = (ready_pods + ready, wanted_pods + wanted);
+        }
+        let conflict = if applied { None } else { find_conflict(api, &addon)? };
+        let (purpose, enabled) = (definition.purpose.to_owned(), selection.has(definition));
+        addons.push(AddOnStatus { name: addon.name, purpose, enabled, applied, ready_pods, wanted_pods, conflict });
+    }
+    let own = api.get(&format!("{CONFIG_MAPS_PATH}?labelSelector={INVENTORY_LABEL}"))?;
+    let names = own["items"].as_array().into_iter().flatten().filter_map(|it| it["metadata"]["name"].as_str());
+    let manifests = names.filter_map(|name| name.strip_prefix(INVENTORY_PREFIX)).map(str::to_owned).collect();
+    Ok(AddOnList { addons, settings: selection, manifests })
+}

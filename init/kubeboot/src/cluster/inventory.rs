@@ -1,0 +1,206 @@
+//! Applies sets of objects, and deletes those that a set had earlier ([`model::kubernetes::addons::inventory`]).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use model::kubernetes::addons::AddOn;
+use model::kubernetes::addons::inventory::{self, Inventory, ObjectReference};
+use model::kubernetes::addons::selection::CONFIG_MAPS_PATH;
+use model::kubernetes::manifests::{AppliedObjects, INVENTORY_LABEL, INVENTORY_PREFIX};
+use serde_json::{Value, json};
+
+use crate::api_client::{ApiClient, ApiError};
+use crate::sys::error::{Context, HostError};
+use crate::sys::{clock, systemd, wait};
+
+/// How long an API server may take to serve the kind of a new CustomResourceDefinition.
+const DEFINITION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Applies the add-ons. With `purge`, deletes the objects that earlier add-ons left. Also returns the names of the
+/// add-ons of a newer kubeboot, which were left alone.
+///
+/// # Errors
+/// The first request that fails. The inventory in the cluster then lists too many objects, and the next round continues
+/// from there.
+pub fn apply_addons(
+    api: &ApiClient,
+    wanted: &[AddOn],
+    purge: bool,
+) -> Result<(AppliedObjects, Vec<String>), HostError> {
+    let config_map = api.get_optional(inventory::PATH)?;
+    let mut desired = inventory::list_objects(wanted);
+    // After a rollback, release 0dd3f56 deletes all that is listed here.
+    desired.values_mut().for_each(|objects| objects.retain(|object| !object.holds_data()));
+    let newer = inventory::find_newer_entries(config_map.as_ref(), &desired);
+    let mut recorded = inventory::parse_config_map(config_map.as_ref());
+    recorded.retain(|name, _| !newer.contains_key(name));
+    let save = |objects: &Inventory| {
+        let mut config_map = inventory::build_config_map(objects);
+        newer.iter().for_each(|(name, entry)| config_map["data"][name] = entry.clone());
+        api.apply(&config_map)
+    };
+    Ok((apply_sets(api, wanted, [&recorded, &desired], purge, save)?, newer.keys().cloned().collect()))
+}
+
+/// Does the same for a user's manifests. Each name has an inventory of its own, which no agent reads.
+pub fn apply_own_manifests(api: &ApiClient, wanted: AddOn, purge: bool) -> Result<AppliedObjects, HostError> {
+    let name = format!("{INVENTORY_PREFIX}{}", wanted.name);
+    let path = format!("{CONFIG_MAPS_PATH}/{name}");
+    let recorded = inventory::parse_config_map(api.get_optional(&path)?.as_ref());
+    let save = |objects: &Inventory| {
+        if objects.values().all(BTreeSet::is_empty) {
+            return api.delete(&path).map(Value::from);
+        }
+        let mut config_map = inventory::build_config_map(objects);
+        (config_map["metadata"]["name"], config_map["metadata"]["labels"]) =
+            (json!(name), json!({INVENTORY_LABEL: ""}));
+        api.apply(&config_map)
+    };
+    let wanted = [wanted];
+    apply_sets(api, &wanted, [&recorded, &inventory::list_objects(&wanted)], purge, save)
+}
+
+fn apply_sets(
+    api: &ApiClient,
+    wanted: &[AddOn],
+    [recorded, desired]: [&Inventory; 2],
+    purge: bool,
+    save: impl Fn(&Inventory) -> Result<Value, ApiError>,
+) -> Result<AppliedObjects, HostError> {
+    let combined = inventory::merge_inventories(recorded, desired);
+    if combined != *recorded {
+        save(&combined)?;
+    }
+    let (mut changes, mut applied, mut patience) = (AppliedObjects::default(), BTreeSet::new(), Duration::ZERO);
+    for object in wanted.iter().flat_map(inventory::label_objects) {
+        let answer = apply_object(api, &object, patience).context(ObjectReference::from_object(&object))?;
+        applied.extend(answer["metadata"]["uid"].as_str().map(str::to_owned));
+        changes.applied += 1;
+        if object["kind"] == "CustomResourceDefinition" {
+            patience = clock::monotonic() + DEFINITION_TIMEOUT;
+        }
+    }
+    for (set, reference) in inventory::find_dropped_objects(&combined, desired) {
+        systemd::notify_watchdog();
+        let Some((path, existing)) = find_object(api, &reference.to_object())? else { continue };
+        // One object has several references: with another version of its kind, or with the default namespace spelled out.
+        let is_wanted = existing["metadata"]["uid"].as_str().is_some_and(|uid| applied.contains(uid));
+        let list = match () {
+            () if is_wanted || !inventory::belongs_to_addon(&existing, &set) => continue,
+            () if reference.holds_data() => &mut changes.kept,
+            () if !purge => &mut changes.outdated,
+            () if api.delete(&path)? => &mut changes.removed,
+            () => continue,
+        };
+        list.push(reference.to_string());
+    }
+    if purge && combined != *desired {
+        save(desired)?;
+    }
+    Ok(changes)
+}
+
+/// Repeats a request for an unknown kind until `patience`, a time on the monotonic clock.
+fn apply_object(api: &ApiClient, object: &Value, patience: Duration) -> Result<Value, ApiError> {
+    loop {
+        // Each request has a timeout, but all of them together may take longer than the watchdog allows.
+        systemd::notify_watchdog();
+        match api.apply(object) {
+            Err(error) if error.status() == Some(404) && clock::monotonic() < patience => {}
+            answer => return answer,
+        }
+        wait::sleep(Duration::from_millis(500));
+    }
+}
+
+/// Returns the path and the present state of an object, if it exists.
+pub fn find_object(api: &ApiClient, object: &Value) -> Result<Option<(String, Value)>, ApiError> {
+    match api.object_path(object) {
+        // The API server does not know the kind: deleting its CustomResourceDefinition deleted the object too.
+        Err(error) if error.status() == Some(404) => Ok(None),
+        Err(error) => Err(error),
+        Ok(path) => Ok(api.get_optional(&path)?.map(|existing| (path, existing))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+    use crate::cluster::inventory::*;
+    use crate::cluster::reconcile::tests::extract_methods_and_paths;
+
+    fn make_config_map_addon(names: &[&str]) -> AddOn {
+        let object = |name: &&str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+        AddOn { name: "coredns".into(), objects: names.iter().map(object).collect() }
+    }
+
+    fn make_api_resource_list() -> Value {
+        json!({"resources": [{"name": "configmaps", "namespaced": true, "kind": "ConfigMap"}]})
+    }
+
+    #[test]
+    fn dropped_object_is_deleted_after_the_others_are_applied() {
+        let authority = create_authority();
+        let recorded =
+            inventory::build_config_map(&inventory::list_objects(&[make_config_map_addon(&["kept", "gone"])]));
+        let dropped = inventory::label_objects(&make_config_map_addon(&["gone"])).remove(0);
+        let script = vec![
+            (200, recorded),
+            (200, make_api_resource_list()),
+            (200, json!({})),
+            (200, dropped),
+            (200, json!({})),
+            (200, json!({})),
+        ];
+        let (address, server) = start_server(&authority, script);
+        let changes =
+            apply_addons(&create_client(&authority, &address), &[make_config_map_addon(&["kept"])], true).unwrap();
+        assert_eq!(
+            changes.0,
+            AppliedObjects { applied: 1, removed: vec!["ConfigMap gone".into()], ..AppliedObjects::default() }
+        );
+        let inventory_path = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
+        assert_eq!(
+            extract_methods_and_paths(server.join().unwrap()),
+            [
+                format!("GET {inventory_path}"),
+                "GET /api/v1".into(),
+                "PATCH /api/v1/namespaces/default/configmaps/kept".into(),
+                "GET /api/v1/namespaces/default/configmaps/gone".into(),
+                "DELETE /api/v1/namespaces/default/configmaps/gone".into(),
+                format!("PATCH {inventory_path}"),
+            ]
+        );
+    }
+
+    #[test]
+    fn dropped_object_without_the_addon_label_is_kept() {
+        let authority = create_authority();
+        let recorded = inventory::build_config_map(&inventory::list_objects(&[make_config_map_addon(&["gone"])]));
+        let script = vec![
+            (200, recorded),
+            (200, make_api_resource_list()),
+            (200, json!({"metadata": {"name": "gone"}})),
+            (200, json!({})),
+        ];
+        let (address, server) = start_server(&authority, script);
+        assert_eq!(apply_addons(&create_client(&authority, &address), &[], true).unwrap().0, AppliedObjects::default());
+        assert!(!server.join().unwrap().iter().any(|request| request.starts_with("DELETE")));
+    }
+
+    #[test]
+    fn addon_of_a_newer_kubeboot_keeps_its_objects_and_its_entry() {
+        let authority = create_authority();
+        let newer = AddOn { name: "gateway".into(), ..make_config_map_addon(&["theirs"]) };
+        let mut recorded = inventory::build_config_map(&inventory::list_objects(&[newer]));
+        recorded["data"]["registry"] = json!("another-form");
+        let script = vec![(200, recorded), (200, make_api_resource_list()), (200, json!({})), (200, json!({}))];
+        let (address, server) = start_server(&authority, script);
+        let changes =
+            apply_addons(&create_client(&authority, &address), &[make_config_map_addon(&["own"])], true).unwrap();
+        assert_eq!(changes.1, ["gateway", "registry"]);
+        let requests = server.join().unwrap();
+        assert!(["theirs", "another-form", "own"].iter().all(|part| requests[2].contains(part)), "{requests:?}");
+        assert_eq!(extract_methods_and_paths(requests)[3..], ["PATCH /api/v1/namespaces/default/configmaps/own"]);
+    }
+}

@@ -1,0 +1,80 @@
+//! Serves the node's status to Prometheus.
+//!
+//! `kubeboot status` runs at an interval, and not for each request: it is slowest when the API server is down, which is
+//! when the answer matters. It also means that no client can make the node work.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use model::{paths, ports};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tracing::info;
+
+use crate::sys::error::HostError;
+use crate::sys::{process, runtime, supervise, tcp, wait};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(180);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONNECTIONS: usize = 16;
+const MAX_REQUEST_LENGTH: usize = 8192;
+
+pub fn start_threads() -> io::Result<()> {
+    let latest = Arc::new(Mutex::new(String::new()));
+    let written = Arc::clone(&latest);
+    runtime::spawn_thread("status", move || {
+        let refresh = || {
+            let program = format!("{}/bin/kubeboot", paths::RELEASE_MOUNT);
+            let text = process::capture_output(&program, &["status", "--metrics"], STATUS_TIMEOUT)?.stdout;
+            *written.lock().unwrap_or_else(PoisonError::into_inner) = text;
+            wait::sleep(REFRESH_INTERVAL);
+            Ok(ControlFlow::Continue(()))
+        };
+        supervise::run_with_restarts(refresh, |reason| info!("the metrics are not renewed: {reason}"));
+    })?;
+    runtime::spawn_thread("metrics", move || {
+        let serve = || runtime::build_runtime()?.block_on(serve_metrics(&latest));
+        supervise::run_with_restarts(serve, |reason| info!("port {} serves no metrics: {reason}", ports::METRICS));
+    })
+}
+
+async fn serve_metrics(latest: &Mutex<String>) -> Result<ControlFlow<()>, HostError> {
+    let listener = tcp::open_listener(ports::METRICS)?;
+    listener.set_nonblocking(true)?;
+    let (listener, mut clients) = (TcpListener::from_std(listener)?, JoinSet::new());
+    loop {
+        let (client, _) = listener.accept().await?;
+        let text = latest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        clients.spawn(tokio::time::timeout(EXCHANGE_TIMEOUT, answer_client(client, text)));
+        while clients.try_join_next().is_some() {}
+        if clients.len() >= MAX_CONNECTIONS {
+            clients.join_next().await;
+        }
+    }
+}
+
+async fn answer_client(mut client: TcpStream, text: String) -> io::Result<()> {
+    let (mut request, mut length) = (vec![0; MAX_REQUEST_LENGTH], 0);
+    let is_wanted = loop {
+        let read = client.read(&mut request[length..]).await?;
+        length += read;
+        let mut headers = [httparse::EMPTY_HEADER; 64];
+        let mut parsed = httparse::Request::new(&mut headers);
+        match parsed.parse(&request[..length]) {
+            Ok(httparse::Status::Partial) if read > 0 => {}
+            status => break status.is_ok() && parsed.path.and_then(|path| path.split('?').next()) == Some("/metrics"),
+        }
+    };
+    let (status, body) = match is_wanted {
+        true if text.is_empty() => ("503 Service Unavailable", "The agent has just started.\n"),
+        true => ("200 OK", text.as_str()),
+        false => ("404 Not Found", "The metrics are at /metrics.\n"),
+    };
+    let headers =
+        format!("Content-Type: text/plain; version=0.0.4\r\nContent-Length: {}\r\nConnection: close", body.len());
+    client.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}").as_bytes()).await
+}

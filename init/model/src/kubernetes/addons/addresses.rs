@@ -1,0 +1,114 @@
+//! The add-on `addresses`: MetalLB, which announces the addresses of `addresses.pool` by ARP and NDP.
+//!
+//! It has upstream's namespace, so that its documentation fits, and because its programs read every Secret there. It
+//! has no webhook: one that is down would block changes.
+
+use serde_json::{Value, json};
+
+use crate::kubernetes::addons::AddOnInputs;
+use crate::kubernetes::addons::workload::{READ, Workload, build_field_variable, build_rule};
+use crate::settings::Settings;
+use crate::settings::addons::AddressRange;
+
+/// MetalLB's CustomResourceDefinitions, as its Go module has them.
+pub const DEFINITIONS_PATH: &str = "/run/kubeboot/slot/share/metallb-crds.yaml";
+const NAMESPACE: &str = "metallb-system";
+const GROUP: &str = "metallb.io";
+const CONTROLLER: &str = "metallb-controller";
+const SPEAKER: &str = "metallb-speaker";
+/// The Secret with the key of the speakers' gossip. The controller makes it.
+const GOSSIP_SECRET: &str = "memberlist";
+const HEALTH_PORT: u16 = 17472;
+const ALL: &[&str] = &["*"];
+
+pub(super) fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Value> {
+    let privileged =
+        ["enforce", "audit", "warn"].map(|mode| (format!("pod-security.kubernetes.io/{mode}"), json!("privileged")));
+    let metadata = json!({"name": NAMESPACE, "labels": serde_json::Map::from_iter(privileged)});
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+    let ranges = settings.addon_values.pool.iter().filter_map(|text| text.parse::<AddressRange>().ok());
+    let addresses: Vec<String> = ranges.map(|range| format!("{}-{}", range.first, range.last)).collect();
+    let configuration = [
+        ("IPAddressPool", json!({"addresses": addresses, "avoidBuggyIPs": true})),
+        ("L2Advertisement", json!({"ipAddressPools": ["kubeboot"]})),
+    ];
+    let configuration = configuration.map(|(kind, spec)| {
+        let metadata = json!({"name": "kubeboot", "namespace": NAMESPACE});
+        json!({"apiVersion": format!("{GROUP}/v1beta1"), "kind": kind, "metadata": metadata, "spec": spec})
+    });
+    [vec![namespace], inputs.metallb_definitions.clone(), configuration.into(), build_controller(), build_speaker()]
+        .concat()
+}
+
+/// Returns the rights that both programs need: in the cluster, and in their namespace.
+fn list_common_rules() -> (Vec<Value>, Vec<Value>) {
+    let in_cluster = vec![
+        build_rule("", &["namespaces", "nodes", "services"], READ),
+        build_rule("", &["events"], &["create", "patch"]),
+        build_rule(GROUP, &["configurationstates", "configurationstates/status"], ALL),
+    ];
+    (in_cluster, vec![build_rule(GROUP, ALL, READ), build_rule("", &["configmaps", "pods", "secrets"], READ)])
+}
+
+fn build_container_fields(probe_host: Option<&str>) -> Value {
+    let request = json!({"host": probe_host.unwrap_or_default(), "path": "/readyz", "port": HEALTH_PORT});
+    let variables = [("METALLB_POD_NAME", "metadata.name"), ("POD_IP", "status.podIP")];
+    json!({
+        "env": variables.map(|(name, path)| build_field_variable(name, path)),
+        "readinessProbe": {"httpGet": request, "periodSeconds": 5, "timeoutSeconds": 5},
+    })
+}
+
+fn build_controller() -> Vec<Value> {
+    let (secret, deployment) = (format!("--ml-secret-name={GOSSIP_SECRET}"), format!("--deployment={CONTROLLER}"));
+    let workload = Workload {
+        program: CONTROLLER,
+        namespace: NAMESPACE,
+        arguments: vec!["--port=0".to_owned(), "--webhook-mode=disabled".to_owned(), secret, deployment],
+        capabilities: &[],
+        memory: 32,
+    };
+    let (mut in_cluster, mut in_namespace) = list_common_rules();
+    in_cluster.push(build_rule("", &["services/status"], &["update"]));
+    in_namespace.extend([
+        build_rule("", &["secrets"], &["create"]),
+        build_rule("apps", &["deployments"], &["get"]),
+        build_rule(GROUP, &["ipaddresspools/status"], &["update"]),
+    ]);
+    let pod = workload.build_pod(&[], &build_container_fields(None));
+    let mut deployment = workload.build_deployment(pod);
+    // Two controllers could give one address to two Services.
+    deployment["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+    [workload.build_account(&in_cluster, &in_namespace), vec![deployment]].concat()
+}
+
+fn build_speaker() -> Vec<Value> {
+    let workload = Workload {
+        program: SPEAKER,
+        namespace: NAMESPACE,
+        arguments: vec![
+            "--port=0".to_owned(),
+            "--node-name=$(NODE_NAME)".to_owned(),
+            "--ml-bindaddr=$(POD_IP)".to_owned(),
+            format!("--ml-labels=k8s-app={SPEAKER}"),
+            "--ml-secret-key-path=/etc/memberlist".to_owned(),
+        ],
+        capabilities: &["NET_RAW"],
+        memory: 32,
+    };
+    let (mut in_cluster, mut in_namespace) = list_common_rules();
+    in_cluster.push(build_rule("discovery.k8s.io", &["endpointslices"], READ));
+    in_cluster.push(build_rule(GROUP, &["servicel2statuses", "servicel2statuses/status"], ALL));
+    in_namespace.push(build_rule(GROUP, &["servicebgpstatuses", "servicebgpstatuses/status"], ALL));
+    // Without this, a speaker listens on the interface of every pod.
+    let mut config_map = workload.build_object("v1", "ConfigMap");
+    let interfaces = ["^lo$", "^veth", "^cni", "^flannel", "^cali", "^cilium", "^lxc", "^tunl", "^nodelocaldns"];
+    config_map["data"] = json!({"excludel2.yaml": json!({"announcedInterfacesToExclude": interfaces}).to_string()});
+    let volumes = [
+        ("/etc/memberlist", json!({"secret": {"secretName": GOSSIP_SECRET}})),
+        ("/etc/metallb", json!({"configMap": {"name": SPEAKER}})),
+    ];
+    let mut pod = workload.build_pod(&volumes, &build_container_fields(Some("127.0.0.1")));
+    pod["hostNetwork"] = json!(true);
+    [workload.build_account(&in_cluster, &in_namespace), vec![config_map, workload.build_daemon_set(pod)]].concat()
+}

@@ -1,0 +1,105 @@
+//! Users' own manifests: YAML or JSON texts with Kubernetes objects.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::kubernetes::addons::is_known_addon;
+use crate::settings::is_dns_name;
+
+/// The longest text of `kubeboot addon apply`, in bytes.
+pub const MAX_TEXT_LENGTH: usize = 16 << 20;
+/// What the name of a set's inventory, a ConfigMap in `kube-system`, begins with.
+pub const INVENTORY_PREFIX: &str = "kubeboot-manifests-";
+/// The label of these ConfigMaps.
+pub const INVENTORY_LABEL: &str = "kubeboot.local/manifests";
+
+/// What one application of some objects has done.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppliedObjects {
+    /// The number of applied objects, whether or not they changed.
+    pub applied: usize,
+    pub removed: Vec<String>,
+    /// Dropped objects that hold data, and so stay.
+    pub kept: Vec<String>,
+    /// Dropped objects that a purge would remove.
+    pub outdated: Vec<String>,
+}
+
+/// The name becomes the value of a label, which the add-ons have too.
+pub fn is_set_name(name: &str) -> bool {
+    name.len() <= 63 && is_dns_name(name) && !is_known_addon(name)
+}
+
+/// Parses all documents, and the items of lists. The error completes "found …", and repeats no text, which may be a
+/// Secret.
+pub fn parse_objects(text: &str) -> Result<Vec<Value>, String> {
+    // kubectl takes the last of two equal keys, which charts do produce. It also reads 0644 as an octal number.
+    let options = serde_saphyr::options! {
+        duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
+        legacy_octal_numbers: true,
+        budget: serde_saphyr::budget! { max_nodes: MAX_TEXT_LENGTH / 4, max_events: MAX_TEXT_LENGTH, max_documents: 1 << 14 },
+    };
+    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text.trim_start_matches('\u{feff}'), options)
+        .map_err(|error| format!("invalid YAML at line {}", error.location().map_or(1, |it| it.line())))?;
+    let mut objects = Vec::new();
+    for (index, mut document) in documents.into_iter().enumerate().filter(|(_, document)| !document.is_null()) {
+        let is_list =
+            document["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) && document["items"].is_array();
+        let items = if is_list { document["items"].as_array_mut().map(std::mem::take) } else { None };
+        let items = items.unwrap_or_else(|| vec![document]);
+        if !items.iter().all(is_object) {
+            return Err(format!("no complete object as document {}", index + 1));
+        }
+        objects.extend(items);
+    }
+    Ok(objects)
+}
+
+/// Parses the objects as they travel to a control plane: as one array in JSON.
+pub fn parse_json_objects(bytes: &[u8]) -> Result<Vec<Value>, &'static str> {
+    let objects = serde_json::from_slice::<Vec<Value>>(bytes).ok().filter(|objects| objects.iter().all(is_object));
+    objects.ok_or("the request has no array of complete objects")
+}
+
+/// These fields become the path of a request.
+fn is_object(object: &Value) -> bool {
+    let is_segment = |value: &Value| {
+        value.as_str().is_some_and(|it| !["", ".", ".."].contains(&it) && !it.contains(['/', '?', '#', '%']))
+    };
+    let (metadata, version) = (&object["metadata"], object["apiVersion"].as_str().unwrap_or_default());
+    version.splitn(2, '/').all(is_dns_name)
+        && is_segment(&object["kind"])
+        && is_segment(&metadata["name"])
+        && (metadata["namespace"].is_null() || metadata["namespace"] == "" || is_segment(&metadata["namespace"]))
+        && (metadata["labels"].is_null() || metadata["labels"].is_object())
+}
+
+/// Puts first what other objects need. All else keeps its order.
+pub fn sort_for_applying(objects: &mut [Value]) {
+    objects.sort_by_key(|object| object["kind"] != "Namespace" && object["kind"] != "CustomResourceDefinition");
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::kubernetes::manifests::*;
+
+    #[test]
+    fn documents_and_lists_are_read_as_kubectl_reads_them() {
+        let pod = "{apiVersion: v1, kind: Pod, metadata: {name: a}, mode: 0644, mode: 0755, text: \"0644\"}";
+        let text =
+            format!("\u{feff}---\n# none\n---\nkind: List\nitems: [{pod}]\n---\n{}\n", pod.replace("Pod", "Namespace"));
+        let mut objects = parse_objects(&text).unwrap();
+        sort_for_applying(&mut objects);
+        assert_eq!(objects.iter().map(|it| &it["kind"]).collect::<Vec<_>>(), ["Namespace", "Pod"]);
+        assert_eq!((&objects[1]["mode"], &objects[1]["text"]), (&0o755.into(), &"0644".into()));
+    }
+
+    #[test]
+    fn incomplete_objects_are_refused_without_their_text() {
+        for metadata in ["{}", "{name: a/b}", "{name: a, labels: secret}", "{name: a, namespace: ..}", "secret"] {
+            let error = parse_objects(&format!("{{apiVersion: v1, kind: Secret, metadata: {metadata}}}")).unwrap_err();
+            assert_eq!(error, "no complete object as document 1");
+        }
+        assert!(parse_objects("secret").is_err() && parse_objects("a: [").is_err());
+    }
+}

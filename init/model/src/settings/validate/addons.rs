@@ -1,0 +1,54 @@
+//! Validates the settings of the add-ons.
+
+use std::net::IpAddr;
+
+use crate::kubernetes::addons::{Switch, find_addon, list_default_addons};
+use crate::settings::addons::{
+    API_ADDRESS_KEY, AddOnSettings, AddressRange, MAX_POOL_ENTRIES, NO_ADDRESS, POOL_KEY, find_address_conflict,
+    is_host_address,
+};
+use crate::settings::validate::Validator;
+use crate::settings::{Settings, Source};
+
+impl Validator {
+    pub(super) fn parse_addons(&mut self) -> Vec<String> {
+        if !self.values.contains_key("addons") {
+            return list_default_addons(self.single_text("network.backend").is_none_or(|backend| backend != "none"));
+        }
+        self.parse_list("addons", |name| find_addon(name).is_some_and(|addon| addon.switch == Switch::Listed))
+    }
+
+    pub(super) fn parse_addon_values(&mut self) -> AddOnSettings {
+        let pool = self.parse_list(POOL_KEY, |entry| entry.parse::<AddressRange>().is_ok());
+        if let Some(excess) = pool.get(MAX_POOL_ENTRIES) {
+            self.add_error(POOL_KEY, excess, Self::expected(POOL_KEY));
+        }
+        let is_device = |path: &str| {
+            path.starts_with("/dev/")
+                && !path.contains("..")
+                && path.len() <= 255
+                && path.bytes().all(|it| it.is_ascii_graphic())
+        };
+        let disk = self.parse_text("storage.disk", |text| text == NO_ADDRESS || is_device(text));
+        AddOnSettings {
+            pool,
+            max_percent: self.parse_value("storage.max-percent", |percent| *percent <= 85),
+            disk: disk.filter(|text| text != NO_ADDRESS),
+        }
+    }
+
+    pub(super) fn parse_api_address(&mut self) -> Option<IpAddr> {
+        self.single_text(API_ADDRESS_KEY).filter(|text| text != NO_ADDRESS)?;
+        self.parse_value(API_ADDRESS_KEY, is_host_address)
+    }
+
+    /// A revision does not know the cluster's blocks. Its nodes compare it with them.
+    pub(super) fn check_addresses(&mut self, settings: &Settings) {
+        let node = Vec::from_iter(settings.node.ip.map(|address| ("this node", address)));
+        if let Some(conflict) =
+            find_address_conflict(settings, &node).filter(|it| self.origin(it.key).source != Source::Revision)
+        {
+            self.add_error(conflict.key, &conflict.value, &conflict.expected);
+        }
+    }
+}
