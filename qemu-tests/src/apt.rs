@@ -67,6 +67,20 @@ impl PackageLists {
         let mut files = fs::read_dir(&self.folder)?.flatten().map(|entry| entry.path());
         files.find(|path| path.extension().is_some_and(|end| end == "deb")).context("apt-get downloaded no package")
     }
+
+    /// Downloads packages with all that they need on an empty system, and returns the files.
+    ///
+    /// # Errors
+    /// apt-get fails.
+    pub fn download_with_dependencies(&self, packages: &[&str]) -> Result<Vec<PathBuf>> {
+        let install = ["install", "--yes", "--download-only", "--no-install-recommends"];
+        run_command(
+            self.command("apt-get").args(install).args(packages),
+            &format!("download {}", packages.join(", ")),
+        )?;
+        let files = fs::read_dir(self.folder.join("cache/archives"))?.flatten().map(|entry| entry.path());
+        Ok(files.filter(|path| path.extension().is_some_and(|end| end == "deb")).collect())
+    }
 }
 
 /// Renders an apt configuration that keeps all state in the folder `apt`.

@@ -42,13 +42,22 @@ pub enum ConformanceGroup {
     Node,
     Scheduling,
     Storage,
+    /// Upstream's tests of NetworkPolicy, which are no conformance tests.
+    Policies,
 }
 
 impl ConformanceGroup {
     /// Returns the filter that selects the group's conformance tests, in the syntax of ginkgo's label filters.
     fn label_filter(self) -> String {
         let name = self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-        if self == Self::All { "Conformance".to_owned() } else { format!("Conformance && sig-{name}") }
+        match self {
+            Self::All => "Conformance".to_owned(),
+            // The tests' kernel has no SCTP.
+            Self::Policies => {
+                "Feature: containsAll NetworkPolicy && !(Feature: containsAny SCTPConnectivity)".to_owned()
+            }
+            _ => format!("Conformance && sig-{name}"),
+        }
     }
 }
 
@@ -150,11 +159,16 @@ fn start_cluster(env: &mut TestEnvironment, mirror: &str) -> Result<(ReadyMachin
     for spec in &mut specs {
         spec.kernel_parameters.push(format!("kubeboot.registry.mirrors={}=http://{mirror}", images::UPSTREAM_REGISTRY));
     }
-    let [founder_spec, worker_spec] = specs;
+    let [mut founder_spec, worker_spec] = specs;
+    // With these, every add-on is on.
+    founder_spec
+        .kernel_parameters
+        .extend(["kubeboot.addresses.pool=10.77.0.240/28".into(), "kubeboot.api.address=10.77.0.9".into()]);
     let machine = env.start_machine(founder_spec)?;
     let founder = env.await_ready(machine)?;
     let worker = env.start_machine(worker_spec)?;
     await_node_ready(&founder.kubectl, WORKER, &*worker)?;
+    founder.kubectl.wait_for_pods("metallb-system", READY_TIMEOUT)?;
     founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
     Ok((founder, worker))
 }

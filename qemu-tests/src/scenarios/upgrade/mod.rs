@@ -1,5 +1,6 @@
 //! Upgrades of one machine and of a cluster, driven as an admin does: by `kubeboot --node` with an ssh key.
 
+mod addons;
 mod backup;
 mod broken_releases;
 mod cluster;
@@ -219,6 +220,37 @@ pub const SCENARIOS: &[Scenario] = &[
         3,
         settings::control_planes::check_growth,
     ),
+    define(
+        "Add-ons: a page has a volume and an address, and keeps its data when they are disabled",
+        2,
+        Schedule::Extra(12),
+        addons::defaults::check_page,
+    ),
+    define(
+        "Add-ons: a NetworkPolicy holds when a pod starts, in an upgrade and in a boot",
+        2,
+        Schedule::LongRunsOnly,
+        addons::defaults::check_policies,
+    ),
+    define(
+        "Add-ons: the addresses of the API and of a Service outlive their holders",
+        3,
+        Schedule::LongRunsOnly,
+        addons::failover::check_failover,
+    ),
+    define(
+        "First week: Prometheus, Helm and a chained plugin work",
+        1,
+        Schedule::LongRunsOnly,
+        addons::first_week::check_software,
+    ),
+    define("First week: a network plugin of the user", 1, Schedule::Extra(4), addons::own_network::check_plugin),
+    {
+        let name = "First week: NFS, iSCSI and AppArmor work on the shipped kernel";
+        let mut scenario = define_rollouts(name, 1, addons::network_volumes::check_shipped_kernel);
+        (scenario.requirements.firmware, scenario.requirements.memory_mib) = (true, 4096);
+        scenario
+    },
 ];
 
 /// Reports every failed case of a scenario, because starting its machines again takes minutes.

@@ -1,0 +1,45 @@
+# Example alerts for the metrics of kubeboot's agent (monitoring.md). The first one expects the job's name "kubeboot".
+groups:
+- name: kubeboot
+  rules:
+  - alert: KubebootSilent
+    expr: up{job="kubeboot"} == 0 or time() - kubeboot_status_timestamp_seconds > 600
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: The agent of {{ $labels.instance }} reports no current status.
+      fix: kubeboot --node ADDRESS logs kubeboot-agent
+  - alert: KubebootCheckFailing
+    expr: kubeboot_check_passing == 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: The check {{ $labels.check }} fails on {{ $labels.instance }}.
+      fix: kubeboot --node ADDRESS status
+  - alert: KubebootCertificateNotRenewed
+    expr: time() - kubeboot_certificate_renewal_timestamp_seconds > 3 * 3600
+    labels: {severity: critical}
+    annotations:
+      summary: The certificate {{ $labels.name }} of {{ $labels.instance }} was due hours ago.
+      fix: kubeboot --node ADDRESS logs kubeboot-agent
+  - alert: KubebootRolloutStopped
+    expr: max by (kind) (kubeboot_rollout_failed) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: The rollout of the cluster's {{ $labels.kind }} has stopped.
+      fix: kubeboot upgrade status, or kubeboot settings status
+  - alert: KubebootUpgradeStuck
+    expr: kubeboot_upgrade_running == 1 or kubeboot_upgrade_recovery_failed == 1
+    for: 2h
+    labels: {severity: warning}
+    annotations:
+      summary: The upgrade or the rollback of {{ $labels.instance }} does not end well.
+      fix: kubeboot --node ADDRESS status --why
+  - alert: KubebootBackupOld
+    expr: time() - max(kubeboot_backup_success_timestamp_seconds) > 2 * 86400
+    for: 1h
+    labels: {severity: critical}
+    annotations:
+      summary: No scheduled backup was stored for two days.
+      fix: kubeboot status

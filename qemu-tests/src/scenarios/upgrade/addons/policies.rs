@@ -1,0 +1,109 @@
+//! A NetworkPolicy in the moments that upstream's tests don't look at: a pod's start, an upgrade, and a boot.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::defaults::WORKER;
+use super::{await_addons, await_text, build_pod, run_script, start_pod, storage};
+use crate::kubectl::Kubectl;
+use crate::scenario::check_contains;
+use crate::scenarios::join::FOUNDER;
+use crate::scenarios::upgrade::cluster::UpgradeCluster;
+use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
+
+/// `web` admits only `friend`, and `mute` may connect to nobody.
+const POLICIES: &str = "
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+ spec: {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {matchLabels: {app: friend}}}]}]}}
+---
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: mute},
+ spec: {podSelector: {matchLabels: {app: mute}}, policyTypes: [Egress]}}
+";
+const SERVER: &str = "exec httpd -f -p 80 -h /www";
+const WEB: &str = "10.96.0.80";
+const OPEN: &str = "10.96.0.81";
+
+/// Logs the uptime and the result of each request. The first one is the container's first instruction.
+fn start_client(kubectl: &Kubectl, name: &str, node: &str, server: &str) -> Result<()> {
+    let request = format!("wget -q -T 1 -O /dev/null http://{server}/ 2>&- && result=answered || result=silent");
+    let script = format!("while :; do {request}; read now rest </proc/uptime; echo $now $result; sleep 0.2; done");
+    start_pod(kubectl, &build_pod(name, node, &script))
+}
+
+fn check_isolation(kubectl: &Kubectl) -> Result<()> {
+    for client in ["stranger", "mute"] {
+        let log = await_text(kubectl, &["logs", client], "silent")?;
+        ensure!(!log.contains("answered"), "{client} got through: {log}");
+    }
+    await_text(kubectl, &["logs", "friend", "--tail=1"], "answered").map(drop)
+}
+
+pub(super) fn check_new_pods(cluster: &mut UpgradeCluster) -> Result<()> {
+    await_addons(cluster)?;
+    let kubectl = &cluster.kubectl;
+    kubectl.apply(POLICIES)?;
+    for (name, node, address) in [("web", WORKER, WEB), ("open", FOUNDER, OPEN)] {
+        let spec = json!({"selector": {"app": name}, "clusterIP": address, "ports": [{"port": 80}]});
+        kubectl.apply(
+            &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}).to_string(),
+        )?;
+        start_pod(kubectl, &build_pod(name, node, SERVER))?;
+    }
+    start_client(kubectl, "friend", FOUNDER, WEB)?;
+    start_client(kubectl, "stranger", FOUNDER, WEB)?;
+    start_client(kubectl, "free", WORKER, OPEN)?;
+    await_text(kubectl, &["logs", "free", "--tail=1"], "answered")?;
+    start_client(kubectl, "mute", WORKER, OPEN)?;
+    check_isolation(kubectl)
+}
+
+/// Returns the longest time between two answers in a client's log since `skipped` lines.
+fn measure_longest_gap(kubectl: &Kubectl, client: &str, skipped: usize) -> Result<f64> {
+    let log = kubectl.run(&["logs", client])?;
+    let times: Vec<f64> =
+        log.lines().skip(skipped).filter_map(|line| line.strip_suffix(" answered")?.parse().ok()).collect();
+    ensure!(times.len() > 1, "{client} got no answers: {log}");
+    Ok(times.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max))
+}
+
+pub(super) fn check_upgrade(cluster: &mut UpgradeCluster) -> Result<()> {
+    let release = build_release(cluster.env, &describe_build(2), None)?;
+    let count_lines = |client| cluster.kubectl.run(&["logs", client]).map(|log| log.lines().count());
+    let skipped = [("friend", count_lines("friend")?), ("free", count_lines("free")?)];
+    let start = std::time::Instant::now();
+    cluster.upgrade_cluster(&release, &["--wait"], 0, &["has ended"])?;
+    let (seconds, kubectl) = (start.elapsed().as_secs_f64(), &cluster.kubectl);
+    check_isolation(kubectl)?;
+    for (client, skipped) in skipped {
+        let gap = measure_longest_gap(kubectl, client, skipped)?;
+        crate::scenario::check_ratio(&format!("{client} waited {gap:.1} s; ÷ the upgrade"), gap / seconds, 0.25)?;
+    }
+    let script =
+        "for p in /proc/[0-9]*; do if [ $p/exe -ef /run/kubeboot/slot/bin/addons ]; then cat $p/comm; fi; done";
+    check_contains(&run_script(kubectl, FOUNDER, script)?, &["kube-network-po", "metrics-server", "metallb-control"])?;
+    check_contains(&run_script(kubectl, WORKER, script)?, &["kube-network-po", "volume-provisio", "metallb-speaker"])
+}
+
+pub(super) fn check_boot(cluster: &mut UpgradeCluster) -> Result<()> {
+    start_pod(&cluster.kubectl, &storage::claim_volume(&cluster.kubectl, "keeper", WORKER, "8Mi")?)?;
+    cluster.kubectl.exec("keeper", &["sh", "-c", "echo kept > /data/file; sync"])?;
+    cluster.machine.cut_power()?;
+    cluster.restart_if_stopped()?;
+    cluster.measure_boot()?;
+    await_text(&cluster.kubectl, &["exec", "keeper", "--", "cat", "/data/file"], "kept")?;
+    await_text(&cluster.kubectl, &["logs", "free", "--tail=1"], "answered")?;
+    check_isolation(&cluster.kubectl)
+}
+
+pub(super) fn check_disabling(cluster: &mut UpgradeCluster) -> Result<()> {
+    cluster.run_on_founder(&["addon", "disable", "policies"], 0, &["policies: off"])?;
+    for client in ["stranger", "mute", "friend"] {
+        await_text(&cluster.kubectl, &["logs", client, "--tail=1"], "answered")?;
+    }
+    run_script(
+        &cluster.kubectl,
+        WORKER,
+        "test -z \"$(nft list tables | grep kubeboot-; ls /var/lib/kubeboot/policies)\"",
+    )?;
+    cluster.run_on_founder(&["status"], 0, &["NOT ENFORCED", "kubeboot addon enable policies"]).map(drop)
+}
