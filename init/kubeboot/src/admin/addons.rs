@@ -12,9 +12,13 @@ use crate::cluster::{addons, inventory};
 use crate::node::ThisNode;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
+use crate::upgrade::cluster::store;
 
 pub(super) fn write_list(root: &SystemRoot, this_node: &ThisNode, sink: &mut dyn AnswerSink) -> MaintenanceResult {
-    let list = run_with_keepalives(sink, || addons::list_addons(root, this_node, &this_node.api_client(root)?))?;
+    let list = run_with_keepalives(sink, || {
+        let api = this_node.api_client(root)?;
+        addons::list_addons(root, this_node, &api, &store::read_object(&api)?.state)
+    })?;
     Ok(write_json(sink, &list)?)
 }
 

@@ -176,7 +176,14 @@ mod tests {
         schedule.trigger(CLOCK_DEPENDENT_TASKS);
         assert_eq!(
             schedule.take_due_tasks(START),
-            [AgentTask::Endpoints, AgentTask::Record, AgentTask::Renewals, AgentTask::Mesh, AgentTask::NameServers]
+            [
+                AgentTask::Endpoints,
+                AgentTask::Record,
+                AgentTask::Renewals,
+                AgentTask::Mesh,
+                AgentTask::NameServers,
+                AgentTask::PolicyRules
+            ]
         );
     }
 

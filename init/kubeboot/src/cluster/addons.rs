@@ -15,7 +15,6 @@ use crate::cluster::{dns, reconcile};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::upgrade::cluster::store;
 
 /// Returns the values of the cluster's first boot with a revision over them. The first control plane to ask stores its
 /// own as the former.
@@ -29,15 +28,6 @@ pub fn read_selection(
         None => api.post(CONFIG_MAPS_PATH, &Selection::from_settings(&this_node.pinned.settings).to_config_map())?,
     };
     Selection::from_config_map(&config_map).and_then(|first| first.revise(revision)).map_err(HostError::unexpected)
-}
-
-/// Returns the selection that the newest revision leads to, even if not all nodes have it yet.
-pub fn read_newest_selection(
-    api: &ApiClient,
-    this_node: &ThisNode,
-    state: &UpgradeState,
-) -> Result<Selection, HostError> {
-    read_selection(api, this_node, state.settings.as_ref().map(|rollout| &rollout.revision))
 }
 
 pub fn gather_inputs(root: &SystemRoot, api: &ApiClient, selection: &Selection) -> Result<AddOnInputs, HostError> {
@@ -68,8 +58,14 @@ pub fn find_conflict(api: &ApiClient, addon: &AddOn) -> Result<Option<String>, A
     Ok(None)
 }
 
-pub fn list_addons(root: &SystemRoot, this_node: &ThisNode, api: &ApiClient) -> Result<AddOnList, HostError> {
-    let selection = read_newest_selection(api, this_node, &store::read_object(api)?.state)?;
+/// An add-on is enabled by the newest revision, even if not all nodes have that yet.
+pub fn list_addons(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &ApiClient,
+    state: &UpgradeState,
+) -> Result<AddOnList, HostError> {
+    let selection = read_selection(api, this_node, state.settings.as_ref().map(|rollout| &rollout.revision))?;
     let (settings, inputs) = (selection.lay_over(&this_node.settings), gather_inputs(root, api, &selection)?);
     let recorded = inventory::parse_config_map(api.get_optional(inventory::PATH)?.as_ref());
     let mut addons = Vec::new();

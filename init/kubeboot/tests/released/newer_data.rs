@@ -83,11 +83,11 @@ fn unknown_value_in_the_records_of_a_node_is_named() {
 #[test]
 fn unknown_addon_stays_in_the_settings() {
     let (_folder, root) = unpack_machine("worker");
-    change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["addons"] = json!(["coredns", "metrics"]));
+    change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["addons"] = json!(["coredns", "gateway"]));
     let this_node = ThisNode::load(&root).unwrap();
-    assert_eq!(this_node.pinned.settings.addons, ["coredns", "metrics"]);
+    assert_eq!(this_node.pinned.settings.addons, ["coredns", "gateway"]);
     let [note] = &describe_newer_addons(&this_node.pinned.settings.addons)[..] else { panic!("expected one note") };
-    assert_says_newer(note, "\"metrics\"");
+    assert_says_newer(note, "\"gateway\"");
     assert_eq!(plan_boot(&root, &this_node).unwrap(), []);
     change_file(&root, paths::PINNED_SETTINGS, |json| json["settings"]["addons"] = json!(["\u{1b}[0m"]));
     assert!(node::find_damaged_record(&root).unwrap().contains("is damaged"));

@@ -106,12 +106,15 @@ impl ControlPlaneSpec {
     /// Returns the names and addresses for this node's certificates.
     pub fn subject(&self) -> CertificateSubject {
         let cluster = &self.settings.cluster;
+        // A network plugin that replaces kube-proxy reaches the API through the balancer, and can't verify another name.
+        let balancer =
+            (self.settings.proxy_mode == crate::settings::KubeProxyMode::None).then(|| "127.0.0.1".to_owned());
         CertificateSubject {
             node_name: self.node.name.clone(),
             node_address: self.node.address,
             service_address: cluster.service_cidr.nth(1).unwrap_or(cluster.service_cidr.address),
             dns_domain: cluster.dns_domain.clone(),
-            extra_sans: self.settings.api.list_further_names(),
+            extra_sans: self.settings.api.list_further_names().into_iter().chain(balancer).collect(),
         }
     }
 

@@ -437,3 +437,12 @@ fn only_the_agent_replaces_a_bad_statement() {
         assert!(matches!(&steps[..], [step] if step.contains(&reason)), "{problem}: {steps:?}");
     }
 }
+
+#[test]
+fn certificate_names_the_floating_address_and_without_kube_proxy_the_balancer() {
+    let mut spec = Machine::empty().spec;
+    assert!(spec.subject().extra_sans.is_empty());
+    spec.settings.api.address = "192.0.2.9".parse().ok();
+    spec.settings.proxy_mode = crate::settings::KubeProxyMode::None;
+    assert_eq!(spec.subject().extra_sans, ["192.0.2.9", "127.0.0.1"]);
+}

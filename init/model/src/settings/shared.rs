@@ -211,7 +211,7 @@ mode = "nftables"
 
     #[test]
     fn dual_stack_has_a_format_that_older_machines_refuse() {
-        let settings = crate::kubernetes::sample::dual_stack_settings();
+        let settings = Settings { addons: vec!["coredns".into()], ..crate::kubernetes::sample::dual_stack_settings() };
         assert_eq!(render_toml(&settings), DUAL_STACK_SAMPLE);
         assert_eq!(parse_valid(DUAL_STACK_SAMPLE).cluster, settings.cluster);
         let reason = parse_toml(&DUAL_STACK_SAMPLE.replace("second-service-cidr", "other")).unwrap_err();
@@ -261,7 +261,7 @@ mode = "nftables"
         let cases = [
             (String::new(), "do not say their format"),
             ("format = 0".to_owned(), "have format 0; this release reads 1"),
-            ("format = 3".to_owned(), "newer kubeboot: this one does not know format 3"),
+            ("format = 4".to_owned(), "newer kubeboot: this one does not know format 4"),
             ("format = 1".to_owned(), "missing field"),
             ("format = [".to_owned(), "as TOML"),
             (good.replace("10.244.0.0/16", "10.96.0.0/16"), "does not overlap"),

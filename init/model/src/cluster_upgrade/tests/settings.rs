@@ -13,7 +13,10 @@ const MAX_PODS: &str = "kubelet.config.maxPods = 200\n";
 impl Cluster {
     fn with_settings() -> Self {
         let mut cluster = Cluster::new(SAME_MINOR);
-        (0..7).for_each(|it| cluster.report(it).settings = Some(SettingsReport { format: 1, ..Default::default() }));
+        (0..7).for_each(|it| {
+            cluster.report(it).settings =
+                Some(SettingsReport { format: crate::settings::revision::FORMAT, ..Default::default() })
+        });
         cluster
     }
 

@@ -120,7 +120,8 @@ fn table_names_the_programs_that_restart() {
         found.remove("kubeboot-firewall");
         let expected = programs.iter().copied().filter(|it| !["kubeboot-balancer", "systemd-timesyncd"].contains(it));
         assert_eq!(found, expected.collect::<BTreeSet<_>>(), "{}", key.name);
-        assert_eq!(needs_trial(&own, &wanted), !["node.labels", "node.taints"].contains(&key.name), "{}", key.name);
+        let only_for_the_cluster = ["node.labels", "node.taints", "addons", "addresses.pool", "storage.max-percent"];
+        assert_eq!(needs_trial(&own, &wanted), !only_for_the_cluster.contains(&key.name), "{}", key.name);
     }
 }
 

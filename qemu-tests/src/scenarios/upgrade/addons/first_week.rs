@@ -43,7 +43,8 @@ pub(in crate::scenarios::upgrade) fn check_software(env: &mut TestEnvironment) -
 
 fn check_host(cluster: &mut UpgradeCluster) -> Result<()> {
     let kubectl = &cluster.kubectl;
-    let ready = "/run/kubeboot/slot/bin/kubectl --kubeconfig /etc/kubernetes/admin.conf --server https://127.0.0.1:7445 get --raw /readyz";
+    let ready = "/run/kubeboot/slot/bin/kubectl --kubeconfig /etc/kubernetes/admin.conf --server https://127.0.0.1:7445 \
+                 --tls-server-name kubernetes get --raw /readyz";
     run_script(kubectl, FOUNDER, ready)?;
     let volume = json!({"hostPath": {"path": "/opt/local-path-provisioner", "type": "DirectoryOrCreate"}});
     let mut pod = add_volume(build_pod("writer", FOUNDER, "echo written > /data/file; exec sleep 86400"), volume);
