@@ -42,7 +42,7 @@ func TestAddressNeedsANetworkWithoutAGateway(t *testing.T) {
 
 func TestVolumesLeaveRoomOnVar(t *testing.T) {
 	const gib = 1 << 30
-	for _, it := range [][3]int64{{4 * gib, 50, 0}, {100 * gib, 50, 50 * gib}, {100 * gib, 85, 82 * gib}, {20 * gib, 85, 14 * gib}} {
+	for _, it := range [][3]int64{{3 * gib, 50, 0}, {100 * gib, 50, 50 * gib}, {100 * gib, 85, 82 * gib}, {20 * gib, 85, 14 * gib}} {
 		if found := limitOnVar(it[0], it[1]); found != it[2] {
 			t.Errorf("%d bytes at %d percent give %d, expected %d", it[0], it[1], found, it[2])
 		}

@@ -33,7 +33,7 @@ const (
 
 // limitOnVar returns how many bytes all volumes on a /var of this size may have together.
 func limitOnVar(size int64, percent int64) int64 {
-	return max(0, min(size/100*percent, size/100*usablePercent-keptBytes))
+	return max(0, min(size*percent/100, size*usablePercent/100-keptBytes))
 }
 
 type noRoomError struct {
