@@ -71,8 +71,7 @@ func enforcePolicies(ctx, forever context.Context, client kubernetes.Interface, 
 		if err := rules.removeAll(); err != nil {
 			return err
 		}
-		isWanted := func(context.Context) (bool, error) { return hasPolicies(), nil }
-		if err := wait.PollUntilContextCancel(ctx, 100*time.Millisecond, true, isWanted); err != nil {
+		if err := awaitFirstObject(ctx, known); err != nil {
 			return err
 		}
 	}
@@ -109,6 +108,18 @@ func enforcePolicies(ctx, forever context.Context, client kubernetes.Interface, 
 			}
 		}
 	}
+}
+
+// awaitFirstObject takes no processor time, on every node of a cluster that may never have a policy.
+func awaitFirstObject(ctx context.Context, informer cache.SharedIndexInformer) error {
+	waiting, stop := context.WithCancel(ctx)
+	defer stop()
+	handler, err := informer.AddEventHandler(cache.ResourceEventHandlerFuncs{AddFunc: func(any) { stop() }})
+	if err != nil {
+		return err
+	}
+	<-waiting.Done()
+	return errors.Join(informer.RemoveEventHandler(handler), ctx.Err())
 }
 
 // watchDaemonSet returns whether the add-on's DaemonSet was deleted. A request at the program's end would come too
