@@ -52,7 +52,7 @@ fn check_host(cluster: &mut UpgradeCluster) -> Result<()> {
     start_pod(kubectl, &pod)?;
     run_script(kubectl, FOUNDER, "grep written /var/opt/local-path-provisioner/file")?;
     let _camera = cluster.env.network.run_inside(|| std::net::TcpListener::bind((GATEWAY_ADDRESS, 7441)))??;
-    kubectl.exec("kube-system/writer", &["nc", "-z", "-w", "10", GATEWAY_ADDRESS, "7441"]).map(drop)
+    kubectl.exec("kube-system/writer", &["nc", "-w", "10", GATEWAY_ADDRESS, "7441", "-e", "true"]).map(drop)
 }
 
 /// Does what Multus and Istio do: a pod puts a plugin into `/opt/cni/bin`, and a configuration in front of the node's

@@ -73,7 +73,7 @@ fn check_confinement(kubectl: &Kubectl) -> Result<()> {
     pod["spec"]["securityContext"] = json!({"appArmorProfile": {"type": "RuntimeDefault"}});
     start_pod(kubectl, &pod)?;
     await_text(kubectl, &["logs", "confined"], "cri-containerd.apparmor.d (enforce)")?;
-    let connect = ["exec", "confined", "--", "sh", "-c", "nc -z -w 3 10.96.0.10 53 && echo open || echo closed"];
+    let connect = ["exec", "confined", "--", "sh", "-c", "nc -w 3 10.96.0.10 53 -e true && echo open || echo closed"];
     await_text(kubectl, &connect, "open")?;
     let spec = json!({"podSelector": {"matchLabels": {"app": "confined"}}, "policyTypes": ["Egress"]});
     let mut policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "confined"}, "spec": spec});

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::{await_text, build_pod, storage};
-use crate::scenario::{READY_TIMEOUT, TestEnvironment, await_ready_event, stop_machine};
+use crate::scenario::{READY_TIMEOUT, ReadyMachine, TestEnvironment, await_ready_event, stop_machine};
 use crate::scenarios::join::{ClusterTokens, FOUNDER, build_founder_spec};
 use crate::scenarios::workload;
 
@@ -20,8 +20,8 @@ pub(in crate::scenarios::upgrade) fn check_plugin(env: &mut TestEnvironment) -> 
     })?;
     await_text(kubectl, &["get", "serviceaccount", "default", "-n", "kube-system"], "default")?;
     kubectl.apply(&build_installer())?;
-    let checked = await_ready_event(&*machine).and_then(|_| {
-        let founder = env.await_ready(machine)?;
+    let checked = await_ready_event(&*machine).and_then(|(node_name, cluster_id)| {
+        let founder = ReadyMachine { machine, kubectl: kubectl.clone(), cluster_id, node_name };
         workload::check_workload(&founder)?;
         await_text(kubectl, &["exec", "client", "--", "ip", "address"], "10.244.7.")?;
         storage::check_quota(kubectl, "on-var", FOUNDER)?;

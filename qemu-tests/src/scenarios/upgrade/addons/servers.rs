@@ -16,7 +16,8 @@ use crate::scenario::TestEnvironment;
 const PACKAGES: [&str; 5] = ["prometheus", "nfs-ganesha-mem", "tgt", "dash", "coreutils"];
 /// `$1` is the tree, and `$2` the folder that the program sees as `/tmp`. The other arguments are its command.
 const ENTER: &str = r#"mount --bind "$2" "$1/tmp"; mount -t tmpfs run "$1/run"; mount -t proc proc "$1/proc"
-    mount --rbind /dev "$1/dev"; tree=$1; shift 2; exec chroot "$tree" "$@""#;
+    mount -t tmpfs var "$1/var"; ln -s ../run "$1/var/run"; mount --rbind /dev "$1/dev"
+    tree=$1; shift 2; exec chroot "$tree" "$@""#;
 
 /// Unpacks the packages with all that they need, and runs none of their scripts.
 fn build_tree() -> Result<PathBuf> {
@@ -27,13 +28,7 @@ fn build_tree() -> Result<PathBuf> {
             run_command(Command::new("dpkg-deb").arg("-x").args([&package, tree]), "unpack a package")?;
         }
         ["tmp", "run", "proc", "dev", "var"].iter().try_for_each(|folder| fs::create_dir_all(tree.join(folder)))?;
-        let links = [
-            ("usr/bin", "bin"),
-            ("usr/lib", "lib"),
-            ("usr/lib64", "lib64"),
-            ("../run", "var/run"),
-            ("../proc/mounts", "etc/mtab"),
-        ];
+        let links = [("usr/bin", "bin"), ("usr/lib", "lib"), ("usr/lib64", "lib64"), ("../proc/mounts", "etc/mtab")];
         for (target, link) in links.into_iter().filter(|(_, link)| !tree.join(link).exists()) {
             std::os::unix::fs::symlink(target, tree.join(link))?;
         }
