@@ -112,7 +112,7 @@ pub fn export_disk(
     match format {
         DiskFormat::Raw => convert("-O raw"),
         DiskFormat::Qcow2 => convert("-O qcow2 -c"),
-        DiskFormat::Zst => run("zstd", format!("--quiet --threads=0 {RAW_DISK} -o {RESULT}")),
+        DiskFormat::Zst => run("zstd", format!("--quiet --threads=0 --long {RAW_DISK} -o {RESULT}")),
         DiskFormat::Vmdk => convert(VMDK_OPTIONS),
         DiskFormat::Ova => {
             convert(VMDK_OPTIONS)?;
