@@ -286,10 +286,7 @@ fn check_node_state(kubectl: &Kubectl) -> Result<()> {
     ensure!(mounts.lines().any(quotas), "/var has no project quotas:\n{mounts}");
     kubectl.apply(NETWORK_POLICY)?;
     let status = workload::run_kubeboot(kubectl, None, &["status"])?;
-    ensure!(
-        status.contains("NOT ENFORCED: default/deny-all"),
-        "the status does not list a NetworkPolicy that is not enforced:\n{status}"
-    );
+    ensure!(!status.contains("NOT ENFORCED"), "a new cluster does not enforce a NetworkPolicy:\n{status}");
     kubectl.run(&["delete", "networkpolicy", "deny-all"]).map(drop)
 }
 

@@ -15,7 +15,7 @@ use crate::scenarios::join::{ClusterTokens, FOUNDER, build_founder_spec};
 
 const TARGET: &str = "iqn.2026-12.example:disk";
 const EXPORTS: &str = "
-NFS_CORE_PARAM { Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }
+NFS_CORE_PARAM { Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; allow_set_io_flusher_fail = true; }
 NFSV4 { Graceless = true; RecoveryRoot = /tmp/recovery; Only_Numeric_Owners = true; }
 MEM { Inode_Size = 65536; }
 EXPORT { Export_Id = 1; Path = /share; Pseudo = /share; Access_Type = RW; Squash = None; SecType = sys; FSAL { Name = MEM; } }
