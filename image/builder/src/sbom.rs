@@ -32,7 +32,7 @@ impl Package {
 /// Go or cargo fails.
 pub fn list_release_packages(components: &Components) -> Result<BTreeSet<Package>> {
     let mut go = Command::new("go");
-    go.env("GOTOOLCHAIN", "local").args(["version", "-m"]).args(components.files.values().collect::<BTreeSet<_>>());
+    go.env("GOTOOLCHAIN", "local").args(["version", "-m"]).args(list_programs(&components.files));
     let mut packages = parse_go_modules(&capture_output(&mut go, "list the modules of the release's programs")?);
     let mut cargo = Command::new("cargo");
     cargo.current_dir(crate::find_repository_root()).args(["tree", "--quiet", "--locked", "--package=kubeboot"]);
@@ -43,6 +43,11 @@ pub fn list_release_packages(components: &Components) -> Result<BTreeSet<Package
     };
     packages.extend(capture_output(&mut cargo, "list kubeboot's crates")?.lines().filter_map(parse_crate));
     Ok(packages)
+}
+
+/// Go fails at a file that is no program.
+fn list_programs(files: &BTreeMap<String, PathBuf>) -> BTreeSet<&PathBuf> {
+    files.iter().filter(|(name, _)| !name.starts_with("share/")).map(|(_, path)| path).collect()
 }
 
 fn parse_go_modules(text: &str) -> BTreeSet<Package> {

@@ -17,6 +17,7 @@ use crate::timeout;
 use crate::transcript::take_last_lines;
 
 mod admin_builds;
+mod bill_of_materials;
 mod dependencies;
 mod disk_formats;
 mod linters;
@@ -135,6 +136,11 @@ pub const CHECKS: &[Check] = &[
         // It needs the tools tree, which is built with them.
         needs_release_programs: true,
         ..new_check("", |_| disk_formats::check_disk_formats())
+    },
+    Check {
+        name: "The bill of materials lists the modules of the release's programs",
+        needs_release_programs: true,
+        ..new_check("", |_| bill_of_materials::check_release_packages())
     },
     Check {
         name: "The tutorial's commands serve a page and upgrade the cluster",
