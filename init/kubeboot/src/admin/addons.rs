@@ -33,8 +33,8 @@ pub(super) fn apply_manifests(
     if !text.is_empty() {
         sink.read_upload(0, &mut text).map_err(HostError::from)?;
     }
-    let summary = "The manifests were not applied";
     let mut objects = manifests::parse_json_objects(&text).map_err(|found| {
+        let summary = "The manifests were not applied";
         MaintenanceError::Explained(RequestError::new(Exit::BadInput, summary, found, "correct the file."))
     })?;
     manifests::sort_for_applying(&mut objects);
@@ -43,8 +43,8 @@ pub(super) fn apply_manifests(
     let applied = run_with_keepalives(sink, apply).map_err(|error| {
         // The API server may go on to quote the object, which may be a Secret.
         let reason: String = error.to_string().chars().take_while(|it| *it != '{').take(600).collect();
-        let error =
-            RequestError::new(Exit::Failure, summary, redact_line(&reason), "correct the cause, and run it again.");
+        let (summary, fix) = ("Not all manifests were applied", "correct the cause, and run it again.");
+        let error = RequestError::new(Exit::Failure, summary, redact_line(&reason), fix);
         MaintenanceError::Explained(error.with_state("The objects before this one are applied. Nothing was removed."))
     })?;
     Ok(write_json(sink, &applied)?)

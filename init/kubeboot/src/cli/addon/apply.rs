@@ -58,8 +58,12 @@ pub(super) fn apply_files(args: &Args, target: &Target, output: OutputFormat) ->
     let text = Value::from(objects).to_string();
     let request = MaintenanceRequest::AddonApply { name: name.clone(), length: text.len() as u64, purge: args.purge };
     AdminRequest::Maintenance(request.clone()).validate()?;
-    let changes: AppliedObjects =
-        send_text(ControlPlanes::find(target, STATUS)?.0.choose_reachable()?, request, &text)?;
+    let (mut control_planes, _) = ControlPlanes::find(target, STATUS)?;
+    if args.empty && !super::fetch_list(&mut control_planes)?.manifests.contains(&name) {
+        let reason = format!("the cluster has no manifests with the name {name}");
+        return Err(build_error(Exit::BadInput, "Nothing was removed", reason, "see the names: kubeboot addon list"));
+    }
+    let changes: AppliedObjects = send_text(control_planes.choose_reachable()?, request, &text)?;
     let lists = [
         (&changes.removed, "removed"),
         (&changes.outdated, "left, until --purge:"),
@@ -67,5 +71,6 @@ pub(super) fn apply_files(args: &Args, target: &Target, output: OutputFormat) ->
     ];
     let lines =
         lists.into_iter().flat_map(|(objects, verb)| objects.iter().map(move |object| format!("\n  {verb} {object}")));
-    print_result(output, &changes, &format!("{name}: {} objects applied{}", changes.applied, lines.collect::<String>()))
+    let (count, noun) = (changes.applied, if changes.applied == 1 { "object" } else { "objects" });
+    print_result(output, &changes, &format!("{name}: {count} {noun} applied{}", lines.collect::<String>()))
 }

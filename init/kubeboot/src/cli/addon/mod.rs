@@ -2,6 +2,7 @@
 
 mod apply;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -10,6 +11,7 @@ use model::console_text::LastMessage;
 use model::exit::Exit;
 use model::kubernetes::addons::view::{AddOnList, AddOnStatus};
 use model::kubernetes::addons::{ADDONS, AddOnDefinition, Switch, find_addon};
+use model::settings::addons::AddressRange;
 use protocol::admin::RequestError;
 use protocol::admin::maintenance::{MaintenanceRequest, SettingsAction};
 use serde_json::Value;
@@ -99,15 +101,22 @@ impl SwitchArgs {
     }
 
     fn check_addresses(&self, addresses: &[String]) -> Result<(), CommandError> {
-        let (expected, example) = match (self.addon.switch, addresses.len()) {
-            (Switch::Listed, 0) | (Switch::Pool, 1..) | (Switch::ApiAddress, 1) => return Ok(()),
+        let is_pool = addresses.iter().all(|entry| entry.parse::<AddressRange>().is_ok());
+        let (expected, example) = match (self.addon.switch, addresses) {
+            (Switch::Listed, []) => return Ok(()),
+            (Switch::Pool, [_, ..]) if is_pool => return Ok(()),
+            (Switch::ApiAddress, [address]) if address.parse::<IpAddr>().is_ok() => return Ok(()),
             (Switch::Listed, _) => ("it takes no address", ""),
-            (Switch::Pool, _) => ("it needs unused addresses on the nodes' network", " 192.168.1.240-192.168.1.250"),
+            (Switch::Pool, _) => (
+                "it needs unused addresses on the nodes' network: single ones, blocks, or ranges from low to high",
+                " 192.168.1.240-192.168.1.250",
+            ),
             (Switch::ApiAddress, _) => ("it needs one unused address on the control planes' network", " 192.168.1.9"),
         };
+        let found = if addresses.is_empty() { String::new() } else { format!("found {:?}, but ", addresses.join(",")) };
         Err(self.refuse(
             Exit::BadInput,
-            expected,
+            found + expected,
             &format!("write it like: kubeboot addon enable {}{example}", self.addon.name),
         ))
     }

@@ -73,10 +73,14 @@ impl AddOnList {
         let rows = self.addons.iter().map(|addon| [addon.name.clone(), addon.describe_state(), addon.purpose.clone()]);
         let conflicts = self.addons.iter().filter(|addon| addon.enabled).filter_map(AddOnStatus::describe_conflict);
         let own = (!self.manifests.is_empty()).then(|| format!("Your own manifests: {}", self.manifests.join(", ")));
+        let pool = &self.settings.pool;
+        let pool = (!pool.is_empty()).then(|| format!("Addresses for Services: {}", pool.join(", ")));
         let table = render_table(["NAME", "STATE", "PURPOSE"], rows).trim_end().to_owned();
         [table]
             .into_iter()
             .chain(conflicts.map(|text| format!("Note: {text}")))
+            .chain(pool)
+            .chain(self.settings.api_address.map(|address| format!("The API's address: {address}")))
             .chain(own)
             .collect::<Vec<_>>()
             .join("\n")

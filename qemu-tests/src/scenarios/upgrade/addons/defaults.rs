@@ -68,6 +68,9 @@ fn check_three_commands(cluster: &mut UpgradeCluster) -> Result<()> {
     let events =
         cluster.query(&["get", "events", "--all-namespaces", "--field-selector=reason=Pulling", "-o", "name"])?;
     ensure!(events.is_empty(), "an image was pulled: {events}");
+    cluster.run_on_founder(&["addon", "list"], 0, &[POOL])?;
+    cluster.run_on_founder(&["addon", "enable", "addresses", "10.77.0.250-10.77.0.240"], 2, &["from low to high"])?;
+    cluster.run_on_founder(&["addon", "enable", "api-address", "none"], 2, &["one unused address"])?;
     cluster.run_on_founder(&["addon", "enable", "addresses", "10.77.0.8/29"], 2, &["the address of founder"]).map(drop)
 }
 

@@ -50,6 +50,7 @@ pub(super) fn check_purge(cluster: &mut UpgradeCluster) -> Result<()> {
     ensure!(!output.contains("hours"), "{output}");
     await_text(&cluster.kubectl, &["get", "configmap", "hours"], "hours")?;
     cluster.run_on_founder(&["addon", "list"], 0, &["Your own manifests: shop"])?;
+    cluster.run_on_founder(&["addon", "apply", "--empty", "--name=shpo", "--purge"], 2, &["no manifests"])?;
     cluster.run_on_founder(&["addon", "apply", "--empty", "--name=shop", "--purge"], 0, &["removed Shelf shop/top"])?;
     await_text(&cluster.kubectl, &["get", "pvc", "-n", "shop"], "orders").map(drop)
 }
