@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::fetch_page;
 use super::servers::Server;
-use crate::machine::network::TestNetwork;
+use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
 use crate::wait::{PollOutcome, await_condition};
 
@@ -96,5 +96,24 @@ pub(super) fn check_targets(cluster: &mut UpgradeCluster) -> Result<()> {
         }
         Ok(())
     };
-    await_condition("every target to be up", || PollOutcome::from_result(check()))
+    await_condition("every target to be up", || PollOutcome::from_result(check()))?;
+
+    kubectl.apply(&build_failing_backups().to_string())?;
+    for query in ["kubeboot_backup_attempt_timestamp_seconds%3E0", "ALERTS%7Balertname=%22KubebootBackupOld%22%7D"] {
+        await_condition(query, || {
+            PollOutcome::from_result(ask(&format!("query?query={query}")).and_then(|answer| {
+                ensure!(answer["result"][0].is_object(), "Prometheus answers {answer}");
+                Ok(())
+            }))
+        })?;
+    }
+    kubectl.run(&["delete", "secret", "backup", "--namespace=kubeboot-system"]).map(drop)
+}
+
+/// Schedules backups to a port where nothing listens.
+fn build_failing_backups() -> Value {
+    let endpoint = format!("http://{GATEWAY_ADDRESS}:7070");
+    let data = json!({"endpoint": endpoint, "bucket": "backups", "access-key-id": "ann", "secret-access-key": "none"});
+    let metadata = json!({"name": "backup", "namespace": "kubeboot-system"});
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
 }
