@@ -21,7 +21,10 @@ use crate::runner;
 use crate::scenario::{ONE_MACHINE, READY_TIMEOUT, TestEnvironment, stop_machine};
 use crate::wait::{PollOutcome, wait_until};
 
+mod addons;
 mod baseline;
+
+pub use addons::measure_addons;
 
 /// How many pairs of boot and baseline are measured.
 const MEASURED_PAIRS: usize = 5;

@@ -131,6 +131,8 @@ enum BackendKind {
 enum Benchmark {
     /// Time from boot to Ready, as a multiple of a baseline of plain processes
     Ready,
+    /// Time from boot to Ready with the default add-ons, as a multiple of that without them
+    Addons,
 }
 
 /// A run leaves out the extras that would end later than this after its start, as on a slow host or with empty caches.
@@ -161,12 +163,15 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
         let _ = std::io::stdout().write_all(options.list_names().as_bytes());
         return Ok(true);
     }
-    if let Some(Benchmark::Ready) = options.bench {
+    if let Some(chosen) = options.bench {
         let seed = options.seed.map_or_else(generate_seed, Ok)?;
         let run = TestRun::start()?;
         let lab = run.prepare_lab(options, TestRelease::Default)?;
         let backend = lab.backends.first().context("no backend is allowed")?;
-        benchmark::measure_boots(&lab, &**backend, seed)?;
+        match chosen {
+            Benchmark::Ready => benchmark::measure_boots(&lab, &**backend, seed)?,
+            Benchmark::Addons => benchmark::measure_addons(&lab, &**backend, seed)?,
+        }
         return Ok(true);
     }
     if let Some(count) = options.mutations {
