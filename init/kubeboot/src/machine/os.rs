@@ -5,11 +5,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use model::facts::network_config::read_device_name;
 use model::settings::file_policy::{self, parse_sysctls};
-use model::settings::{EtcFile, OsSettings, is_host};
+use model::settings::{EtcFile, NetworkdFile, OsSettings, is_host};
 
 use crate::sys::root::SystemRoot;
-use crate::sys::{files, systemd};
+use crate::sys::{files, process, systemd};
 
 /// Drop-in that sets the time servers (timesyncd.conf(5)).
 const TIMESYNCD_CONFIG: &str = "/run/systemd/timesyncd.conf.d/50-kubeboot.conf";
@@ -42,11 +43,19 @@ pub struct OsChanges {
     pub errors: Vec<String>,
     /// Services that have to read the new files.
     pub units_to_restart: Vec<&'static str>,
+    /// Bonds, VLANs and bridges that may exist with other parameters than the settings have.
+    pub outdated_interfaces: Vec<String>,
 }
 
 /// Applies the settings, and lets the services read them. Returns a message for each that has no effect.
 pub fn configure_system(root: &SystemRoot, settings: &OsSettings) -> Vec<String> {
-    let OsChanges { mut errors, units_to_restart, .. } = apply_os_settings(root, settings);
+    let OsChanges { mut errors, units_to_restart, outdated_interfaces, .. } = apply_os_settings(root, settings);
+    // systemd-networkd deletes no interface, and can't change a bond's mode. For `bond=` on the kernel command line,
+    // it has made one without options.
+    for name in outdated_interfaces.iter().filter(|name| files::exists(&root.path("/sys/class/net").join(name))) {
+        let deleted = process::run_program("ip", &["link", "delete", "dev", name], RESTART_TIMEOUT);
+        errors.extend(deleted.err().map(|error| format!("{name} keeps its earlier parameters: {error}")));
+    }
     for unit in units_to_restart {
         let result = match unit {
             // Until systemd-networkd has restarted, the state that it reports for its links is outdated.
@@ -65,10 +74,11 @@ pub fn configure_system(root: &SystemRoot, settings: &OsSettings) -> Vec<String>
 pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
     let record = std::fs::read(root.path(WRITTEN_FILES)).unwrap_or_default();
     let earlier: Vec<String> = serde_json::from_slice(&record).unwrap_or_default();
+    let outdated_interfaces = list_outdated_interfaces(root, os, &earlier);
     let (removed, kept): (Vec<_>, Vec<_>) = earlier
         .into_iter()
         .partition(|path| !is_wanted(root, os, path) && std::fs::remove_file(root.path(path)).is_ok());
-    let mut changes = write_os_files(root, os);
+    let mut changes = OsChanges { outdated_interfaces, ..write_os_files(root, os) };
     for (start, unit) in [(NETWORKD_CONFIG_DIR, NETWORKD_SERVICE), (TIMESYNCD_CONFIG, TIMESYNCD_SERVICE)] {
         if removed.iter().any(|path| path.starts_with(start)) && !changes.units_to_restart.contains(&unit) {
             changes.units_to_restart.push(unit);
@@ -79,6 +89,17 @@ pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
         .and_then(|()| files::write_volatile(&root.path(WRITTEN_FILES), &serde_json::to_vec(&paths)?, 0o600));
     changes.errors.extend(saved.err().map(|error| format!("{WRITTEN_FILES}: {error}")));
     changes
+}
+
+/// Lists the virtual interfaces whose file is about to be written, changed or removed.
+fn list_outdated_interfaces(root: &SystemRoot, os: &OsSettings, earlier_paths: &[String]) -> Vec<String> {
+    let read = |path: &String| {
+        let name = path.strip_prefix(NETWORKD_CONFIG_DIR)?.trim_start_matches('/').to_owned();
+        Some(NetworkdFile { name, text: std::fs::read_to_string(root.path(path)).ok()? })
+    };
+    let earlier: Vec<NetworkdFile> = earlier_paths.iter().filter_map(read).collect();
+    let changed = earlier.iter().chain(&os.network).filter(|file| earlier.contains(file) != os.network.contains(file));
+    changed.filter_map(read_device_name).map(str::to_owned).collect()
 }
 
 /// Whether the settings still ask for a file that was written earlier. Files of `write_files` are never replaced, so
@@ -111,7 +132,7 @@ fn write_os_files(root: &SystemRoot, os: &OsSettings) -> OsChanges {
     for network in &os.network {
         // The name comes from `/var` and may be a path. `../system/…` would create a systemd unit, and a `.link`
         // file can make udev run a program.
-        if network.name.contains('/') || !network.name.ends_with(".network") {
+        if network.name.contains('/') || ![".network", ".netdev"].iter().any(|end| network.name.ends_with(end)) {
             changes.errors.push(format!("{:?} is not a valid file name for systemd-networkd", network.name));
             continue;
         }
@@ -215,8 +236,6 @@ pub fn set_host_name(name: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use model::settings::NetworkdFile;
-
     use crate::machine::os::*;
 
     fn make_etc_file(path: &str, text: &str) -> EtcFile {
@@ -317,6 +336,20 @@ mod tests {
         assert_eq!(apply("right", Vec::new()).units_to_restart, [NETWORKD_SERVICE]);
         assert_eq!(std::fs::read_to_string(root.path("/etc/motd")).unwrap(), "right");
         assert!(!root.path(NETWORKD_CONFIG_DIR).join("10-a.network").exists());
+    }
+
+    #[test]
+    fn interface_is_made_again_only_if_its_file_changes() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = SystemRoot::at(folder.path());
+        let apply = |name: &str, mode: &str| {
+            let text = format!("[NetDev]\nName={name}\n[Bond]\nMode={mode}\n");
+            let network = vec![NetworkdFile { name: "10-a.netdev".into(), text }];
+            apply_os_settings(&root, &OsSettings { network, ..OsSettings::default() }).outdated_interfaces.join(" ")
+        };
+        assert_eq!(apply("bond0", "802.3ad"), "bond0");
+        assert_eq!(apply("bond0", "802.3ad"), "");
+        assert_eq!(apply("bond1", "active-backup"), "bond0 bond1");
     }
 
     #[test]

@@ -18,6 +18,7 @@ pub mod sample;
 pub use identity::{Dmi, MachineId};
 pub use kernel::{Kernel, KernelVersion, ModuleState};
 pub use name::{MAX_NODE_NAME_LENGTH, NameProblem, choose_node_name, choose_platform_name, find_rfc1123_problem};
+pub(crate) use network::is_node_internal;
 pub use network::{Interface, InterfaceAddress, Network, NetworkdLink, NodeAddress, NodeAddressError, Route};
 pub use network_ready::{NotReady, OTHER_LINKS_TIMEOUT};
 pub use ports::{ListeningSocket, SocketOwner};

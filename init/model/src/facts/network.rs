@@ -250,7 +250,7 @@ impl Network {
 }
 
 /// The loopback, and interfaces that the CNI plugins, flannel and kube-proxy create on a running node.
-pub(super) fn is_node_internal(interface: &str) -> bool {
+pub(crate) fn is_node_internal(interface: &str) -> bool {
     interface == "lo" || ["cni", "flannel", "kube-", "veth"].iter().any(|prefix| interface.starts_with(prefix))
 }
 

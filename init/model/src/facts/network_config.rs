@@ -41,6 +41,22 @@ pub fn read_match_section(file: &NetworkdFile) -> impl Iterator<Item = (&str, &s
         .map(|(_, key, value)| (key, value))
 }
 
+/// Returns the name of the bond, VLAN or bridge that a systemd.netdev(5) file creates.
+pub fn read_device_name(file: &NetworkdFile) -> Option<&str> {
+    parse_lines(file).find(|(section, key, _)| (*section, *key) == ("NetDev", "Name")).map(|(.., name)| name)
+}
+
+/// Whether a file is for a bond, a VLAN or a bridge.
+pub fn is_for_virtual_interface(file: &NetworkdFile) -> bool {
+    parse_lines(file).any(|(_, key, _)| key == "ConfigureWithoutCarrier")
+}
+
+/// Whether a file leaves its interface without an address, to carry the traffic of those on top of it.
+pub(super) fn is_for_lower_interface(file: &NetworkdFile) -> bool {
+    parse_lines(file).any(|(_, key, _)| ["Bond", "Bridge", "VLAN"].contains(&key))
+        && parse_lines(file).all(|(_, key, value)| key != "Address" && (key != "DHCP" || value == "no"))
+}
+
 /// Static addresses with their prefixes, as text.
 pub fn list_static_addresses(files: &[NetworkdFile]) -> Vec<&str> {
     let lines = files.iter().flat_map(parse_lines);
@@ -72,7 +88,9 @@ impl Facts {
         let has_own_settings = |file: &&NetworkdFile| {
             parse_lines(file).any(|(section, key, value)| section != "Match" && !IMAGE_DEFAULTS.contains(&(key, value)))
         };
-        let is_unapplied = |file: &&NetworkdFile| links.iter().all(|link| link.network_file != file.name);
+        let is_unapplied = |file: &&NetworkdFile| {
+            read_device_name(file).is_none() && links.iter().all(|link| link.network_file != file.name)
+        };
         settings.os.network.iter().filter(is_unapplied).filter(has_own_settings).collect()
     }
 

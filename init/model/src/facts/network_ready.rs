@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::facts::network::{is_local_only, is_node_internal};
-use crate::facts::network_config::read_match_section;
+use crate::facts::network_config::{is_for_lower_interface, is_for_virtual_interface, read_match_section};
 use crate::facts::{Fact, Facts, Network, NetworkdLink, NodeAddress};
 use crate::settings::{NetworkdFile, Role, Settings};
 
@@ -94,8 +94,9 @@ impl Facts {
         if is_certain {
             return None;
         }
+        let files = &settings.os.network;
         let old = self.pinned.as_ref().filter(|_| settings.role != Some(Role::Worker));
-        if let Some(late) = old.and_then(|old| check_old_address(network, old.address, address)) {
+        if let Some(late) = old.and_then(|old| check_old_address(network, files, old.address, address)) {
             return Some(late);
         }
         let unapplied = self.unapplied_network_files(settings);
@@ -104,28 +105,40 @@ impl Facts {
         }
         let has_route =
             |link: &NetworkdLink| network.default_routes(ipv4).iter().any(|route| route.interface == link.name);
-        let others = network.links.iter().filter(|link| link.name != address.interface && link.is_being_configured());
+        let others =
+            network.links.iter().filter(|link| link.name != address.interface && link.is_being_configured(files));
         let others: Vec<String> = others.filter(|link| !has_route(link)).map(|link| link.name.clone()).collect();
         (!others.is_empty()).then_some(NotReady::OtherLinks(others))
     }
 }
 
 /// Returns none if the new address is a new lease in the IPv4 network of the old one.
-fn check_old_address(network: &Network, old: IpAddr, new: &NodeAddress) -> Option<NotReady> {
+fn check_old_address(network: &Network, files: &[NetworkdFile], old: IpAddr, new: &NodeAddress) -> Option<NotReady> {
     if old.is_ipv4() && network.host_networks().iter().any(|(cidr, _)| cidr.contains(old) && cidr.contains(new.ip)) {
         return None;
     }
     let is_idle = |link: &&NetworkdLink| {
         let mut addresses = network.interfaces.iter().filter(|it| it.name == link.name).flat_map(|it| &it.addresses);
-        link.is_ethernet && !is_node_internal(&link.name) && addresses.all(|address| is_local_only(address.ip))
+        link.is_ethernet
+            && !is_node_internal(&link.name)
+            && !link.has_file(files, is_for_lower_interface)
+            && addresses.all(|address| is_local_only(address.ip))
     };
     Some(NotReady::OldAddress { address: old, idle_card: network.links.iter().find(is_idle).map(|it| it.name.clone()) })
 }
 
 impl NetworkdLink {
-    /// Whether systemd-networkd is still configuring this link, and its cable is plugged in.
-    fn is_being_configured(&self) -> bool {
-        self.is_ethernet && self.has_carrier && matches!(self.state.as_str(), "pending" | "initialized" | "configuring")
+    /// Whether systemd-networkd is still configuring this link, and its cable is plugged in. A bond gets its carrier
+    /// only after its members.
+    fn is_being_configured(&self, files: &[NetworkdFile]) -> bool {
+        self.is_ethernet
+            && (self.has_carrier || self.has_file(files, is_for_virtual_interface))
+            && matches!(self.state.as_str(), "pending" | "initialized" | "configuring")
+    }
+
+    /// Whether one of `files` configures this link, and passes the test.
+    pub(super) fn has_file(&self, files: &[NetworkdFile], test: fn(&NetworkdFile) -> bool) -> bool {
+        files.iter().any(|file| file.name == self.network_file && test(file))
     }
 }
 
@@ -144,7 +157,7 @@ fn file_matches_link(file: &NetworkdFile, link: &NetworkdLink) -> bool {
     let mut is_selected = false;
     for (name, value) in read_match_section(file) {
         let matches = match name {
-            "MACAddress" => value.split(' ').any(|mac| mac.eq_ignore_ascii_case(&link.mac)),
+            "MACAddress" | "PermanentMACAddress" => value.split(' ').any(|mac| mac.eq_ignore_ascii_case(&link.mac)),
             "Name" => matches_glob(value.as_bytes(), link.name.as_bytes()),
             _ => continue,
         };
@@ -157,7 +170,7 @@ fn file_matches_link(file: &NetworkdFile, link: &NetworkdLink) -> bool {
 }
 
 /// Whether a name matches a pattern with `*` and `?`.
-fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
+pub(crate) fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
     match (pattern.split_first(), name.split_first()) {
         (None, None) => true,
         (Some((b'*', rest)), None) => matches_glob(rest, name),

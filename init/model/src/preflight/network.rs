@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::facts::network_config::{list_default_gateways, list_static_addresses, read_match_section};
+use crate::facts::network_config::{
+    is_for_virtual_interface, list_default_gateways, list_static_addresses, read_match_section,
+};
 use crate::facts::ports::RESERVED_PORTS;
 use crate::facts::{Fact, ListeningSocket, NodeAddress, NodeAddressError};
 use crate::kubernetes::network::compute_tunnel_overhead;
@@ -20,7 +22,7 @@ pub(super) fn check_network_config(context: &CheckContext) -> CheckOutcome {
     let finding = |file: &NetworkdFile| {
         let conditions: Vec<(&str, &str)> = read_match_section(file).collect();
         let descriptions = conditions.iter().map(|(key, value)| match *key {
-            "MACAddress" => format!("the hardware address {value}"),
+            "MACAddress" | "PermanentMACAddress" => format!("the hardware address {value}"),
             "Driver" => format!("the driver {value}"),
             _ => format!("the name {value}"),
         });
@@ -33,13 +35,29 @@ pub(super) fn check_network_config(context: &CheckContext) -> CheckOutcome {
                 "write {} instead of {name} in network-config, or name the card by its hardware address, {}",
                 card.name, card.mac
             ),
-            ([("MACAddress", mac)], [card]) => format!("write {} instead of {mac} in network-config", card.mac),
+            ([("MACAddress" | "PermanentMACAddress", mac)], [card]) => {
+                format!("write {} instead of {mac} in network-config", card.mac)
+            }
             (_, []) => "remove the entry from network-config, or give the machine that card".to_owned(),
             _ => "name one of these cards in network-config, by its name or hardware address".to_owned(),
         };
         error(problem, fix)
     };
-    context.facts.unapplied_network_files(context.settings).into_iter().map(finding).collect::<Vec<_>>().into()
+    let unapplied = context.facts.unapplied_network_files(context.settings);
+    let (interfaces, cards): (Vec<_>, Vec<_>) = unapplied.into_iter().partition(|file| is_for_virtual_interface(file));
+    // Without its card, a VLAN is missing too.
+    match cards.is_empty() {
+        true => interfaces.into_iter().map(report_missing_interface).collect::<Vec<_>>().into(),
+        false => cards.into_iter().map(finding).collect::<Vec<_>>().into(),
+    }
+}
+
+fn report_missing_interface(file: &NetworkdFile) -> Finding {
+    let name = read_match_section(file).map(|(_, name)| name).next().unwrap_or_default();
+    error(
+        format!("the kernel has not created the interface {name} of network-config"),
+        "correct its parameters: its MTU can't exceed that of the interface below it",
+    )
 }
 
 pub(super) fn check_node_address(context: &CheckContext) -> CheckOutcome {

@@ -179,6 +179,7 @@ impl Inputs {
             merge_lists(&mut os.ssh_authorized_keys, lower.ssh_authorized_keys, String::as_str);
             merge_lists(&mut os.write_files, lower.write_files, |file| &file.path);
             os.ntp_servers = os.ntp_servers.take().or(lower.ntp_servers);
+            merged.warnings.extend(find_overridden_network(os, &lower.network));
             os.network = os.network.take().or(lower.network);
             merged.problems.extend(fragment.problems);
             merged.warnings.extend(fragment.warnings);
@@ -194,6 +195,13 @@ fn find_volume_conflict(key: &str, first: &SourcedValue, second: &SourcedValue) 
         let actual = format!("another value than at {}", first.origin);
         SettingError::unexpected(second.origin.clone(), actual, "the same on both volumes, or one volume").with_key(key)
     })
+}
+
+/// Networks of different sources are not joined. Two volumes with different ones are an error of their own.
+fn find_overridden_network(merged: &OsFragment, lower: &Option<(Origin, Vec<NetworkdFile>)>) -> Option<SettingWarning> {
+    let ((higher, applied), (origin, ignored)) = (merged.network.as_ref()?, lower.as_ref()?);
+    let text = format!("this network is not applied, because another one comes first ({higher})");
+    (applied != ignored).then(|| SettingWarning { origin: origin.clone(), text })
 }
 
 /// Adds the items whose name is not in the list yet.

@@ -4,7 +4,7 @@ use crate::settings::keys::{self, ValueType};
 use crate::settings::redaction::redact_name;
 use crate::settings::{Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
 use crate::sources::tree::{DocumentNode, DocumentValue};
-use crate::sources::{reset, schema};
+use crate::sources::{network, reset, schema};
 
 /// Reads the parameters that begin with `kubeboot.`. In names, `_` and `-` are the same, as for the kernel. If a
 /// parameter is repeated, the last value wins, as for systemd; lists are joined.
@@ -51,6 +51,22 @@ pub fn parse_command_line(line: &[u8]) -> Fragment {
         schema::read_setting(&mut fragment, name, node);
     }
     fragment
+}
+
+/// Parses the running kernel's command line. systemd applies `ip=` by itself at each boot, so kubeboot reads the network
+/// only if it has a bond, a VLAN or a bridge.
+pub fn parse_own_command_line(line: &[u8]) -> Fragment {
+    let mut fragment = parse_command_line(line);
+    let line = String::from_utf8_lossy(line);
+    if split_parameters(&line).any(|parameter| network::DEVICE_PARAMETERS.contains(&parameter.name)) {
+        read_network(&mut fragment, &line);
+    }
+    fragment
+}
+
+/// Adds the network that the parameters of a line describe.
+pub fn read_network(fragment: &mut Fragment, line: &str) {
+    network::read_network_parameters(fragment, &split_parameters(line).collect::<Vec<_>>());
 }
 
 /// Detects a parameter that was meant for kubeboot but does not begin with `kubeboot.`, such as `kubeboot_role`,

@@ -59,7 +59,7 @@ pub fn parse_sources(sources: &RawSources) -> Inputs {
     let mut fragments = Vec::new();
     fragments.extend(sources.manual.as_ref().map(|bytes| parse_toml(Source::Manual, bytes)));
     fragments.extend(credentials::parse_credentials(&sources.credentials));
-    fragments.push(command_line::parse_command_line(&sources.command_line));
+    fragments.push(command_line::parse_own_command_line(&sources.command_line));
     fragments.extend(volume::parse_volumes(&sources.volumes));
     fragments.extend(sources.baked.as_ref().map(|bytes| parse_toml(Source::Baked, bytes)));
     fragments.iter_mut().for_each(|fragment| ignition::read_downloads(fragment, &sources.downloads));

@@ -61,7 +61,7 @@ pub fn asks_only_for_dhcp(node: &DocumentNode) -> bool {
         (link.dhcp4 || link.dhcp6)
             && link.dhcp4_options.iter().chain(&link.dhcp6_options).all(|option| option == "ClientIdentifier=mac")
             && (link.addresses.is_empty() && link.routes.is_empty() && link.dns.is_empty() && link.search.is_empty())
-            && (link.mtu.is_none() && link.new_mac.is_none())
+            && (link.mtu.is_none() && link.new_mac.is_none() && link.device.is_none())
     };
     let mut fragment = Fragment::empty(Source::Default);
     read_links(&mut fragment, node).iter().all(is_plain_dhcp) && fragment.problems.is_empty()

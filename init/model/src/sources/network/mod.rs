@@ -1,19 +1,23 @@
-//! `network-config`: turns cloud-init's versions 1 and 2, and OpenStack's `network_data.json`, into files for
-//! systemd-networkd.
+//! `network-config`: turns cloud-init's versions 1 and 2, OpenStack's `network_data.json` and dracut's kernel
+//! parameters into files for systemd-networkd.
 //!
-//! Supports Ethernet interfaces with DHCP, static addresses, routes, name servers and MTU. Bonds, bridges and VLANs,
-//! without which a machine may not be reachable, and unknown keys are errors, not warnings: a node keeps the first
-//! address that it gets, so a clear error is better than a part of a network.
+//! Supports Ethernet cards, bonds, VLANs and bridges, with DHCP, static addresses, routes, name servers and MTU. Other
+//! devices and unknown keys are errors, not warnings: a node keeps the first address that it gets, so a clear error is
+//! better than a part of a network.
 
+mod devices;
+mod dracut;
 mod gateways;
 mod misplaced;
 mod openstack;
+mod parameters;
 mod render;
 mod version1;
 mod version2;
 
 use std::net::IpAddr;
 
+pub use dracut::{DEVICE_PARAMETERS, NETWORK_PARAMETERS, read_network_parameters};
 pub use misplaced::{asks_only_for_dhcp, is_harmless_file, is_network_parameter};
 pub use render::is_same_network;
 
@@ -54,6 +58,8 @@ struct Link {
     mtu: Option<u32>,
     ipv6_mtu: Option<u32>,
     optional: bool,
+    /// None for a card. A virtual interface gets the name in `match_name`.
+    device: Option<devices::Device>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -85,9 +91,12 @@ pub fn parse_network_config(source: Source, bytes: &[u8]) -> Fragment {
 /// Adds the network that `document` describes, with or without the key `network` around it.
 pub fn read_network_config(fragment: &mut Fragment, document: &DocumentNode) {
     let links = read_links(fragment, document);
+    store_links(fragment, document.line, &links);
+}
+
+fn store_links(fragment: &mut Fragment, line: Option<u32>, links: &[Link]) {
     if !links.is_empty() {
-        let origin = Origin::at_line(&fragment.source, document.line);
-        fragment.os.network = Some((origin, links.iter().enumerate().map(render::render_networkd_file).collect()));
+        fragment.os.network = Some((Origin::at_line(&fragment.source, line), render::render_networkd_files(links)));
     }
 }
 
@@ -334,10 +343,16 @@ impl NetworkConfigReader<'_> {
         text
     }
 
-    /// Checks rules that involve several keys: a network card has one entry, and its gateways are reachable.
+    /// Checks rules that involve several keys: a network card has one entry, gateways are reachable, and virtual
+    /// interfaces fit together.
     fn check_links(&mut self) {
         let mut links = std::mem::take(&mut self.links);
+        if links.len() > MAX_ENTRIES {
+            self.limit_entries("interfaces", None, &links);
+            return;
+        }
         links.iter_mut().for_each(|link| gateways::ensure_gateways_reachable(self, link));
+        devices::check_devices(self, &links);
         for (index, link) in links.iter().enumerate() {
             let matches_same_card = |other: &&Link| {
                 (&other.match_mac, &other.match_name, &other.match_driver)

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 
 use strsim::osa_distance;
 
+use crate::sources::network::devices::{Device, DeviceKind, list_lower_ids};
+use crate::sources::network::parameters::read_parameter;
 use crate::sources::network::{Link, NetworkConfigReader, Route, version1};
 use crate::sources::tree::DocumentNode;
 
@@ -39,19 +41,72 @@ pub fn read_network_data(reader: &mut NetworkConfigReader<'_>, node: &DocumentNo
             reader.add_invalid_member("networks.link", network, "the id of an entry of links");
         }
     }
+    let lower = links.iter().flat_map(|link| [link.get("bond_links"), link.get("vlan_link")]).flatten();
+    let lower: BTreeSet<&str> = lower.flat_map(DocumentNode::list_texts).collect();
     for item in links {
         let id = item.get("id").and_then(DocumentNode::as_text).unwrap_or_default();
         let is_on_link = |network: &&&DocumentNode| network.get("link").and_then(DocumentNode::as_text) == Some(id);
         let networks: Vec<&DocumentNode> = networks.iter().filter(is_on_link).copied().collect();
-        // An interface without a network uses DHCP, as it would without this file.
-        if !networks.is_empty()
+        // A card without a network uses DHCP, as it would without this file.
+        if (!networks.is_empty() || lower.contains(id) || find_virtual_type(item).is_some())
             && let Some(link) = parse_link(reader, id, item, &networks)
         {
             reader.links.push(link);
         }
     }
-    let dns = parse_name_servers(reader, &services);
-    reader.links.iter_mut().for_each(|link| add_missing(&mut link.dns, &dns));
+    let (dns, lower) = (parse_name_servers(reader, &services), list_lower_ids(reader));
+    let users = reader.links.iter_mut().filter(|link| !link.is_only_carrier(&lower));
+    users.for_each(|link| add_missing(&mut link.dns, &dns));
+}
+
+fn find_virtual_type(link: &DocumentNode) -> Option<&str> {
+    link.get("type").and_then(DocumentNode::as_text).filter(|kind| ["bond", "vlan"].contains(kind))
+}
+
+/// Reads a bond or a VLAN. Without a `name`, they are called `bond0`, `bond1` and so on, and `vlan` with the number.
+fn read_device(reader: &mut NetworkConfigReader<'_>, link: &mut Link, kind: &str, node: &DocumentNode) -> Option<()> {
+    let mut device = match kind {
+        "vlan" => reader.parse_vlan("links", node, ["vlan_id", "vlan_link"]),
+        _ => Device::new(DeviceKind::Bond),
+    };
+    let mut known = [&LINK_KEYS[..], &["vlan_id", "vlan_link", "vlan_mac_address"]].concat();
+    for (key, value) in node.list_other_entries(&known).into_iter().filter(|(key, _)| key.starts_with("bond")) {
+        known.push(key);
+        match key.as_str() {
+            _ if value.is_empty() || kind != "bond" => {}
+            "bond_links" => device.lower = reader.parse_ids("links.bond_links", value),
+            _ => read_parameter(reader, &mut device, "links", key, value),
+        }
+    }
+    check_other_keys(reader, "links", node, &known);
+    let mac = node.get_given("vlan_mac_address").or_else(|| node.get_given("ethernet_mac_address"));
+    link.new_mac = mac.and_then(|mac| reader.parse_mac("links.ethernet_mac_address", mac));
+    let default_names = (0..=reader.links.len()).map(|index| match (device.find_option("Id"), index) {
+        (Some(id), 0) => format!("vlan{id}"),
+        (Some(id), _) => format!("vlan{id}-{index}"),
+        (None, _) => format!("bond{index}"),
+    });
+    let is_unused = |name: &String| reader.links.iter().all(|other| other.match_name.as_ref() != Some(name));
+    let default_name = default_names.into_iter().find(is_unused);
+    link.match_name = match node.get_given("name") {
+        Some(name) => Some(reader.parse_device_name("links.name", name)?),
+        None => default_name,
+    };
+    link.device = Some(device);
+    Some(())
+}
+
+fn read_card(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &DocumentNode) -> Option<()> {
+    check_other_keys(reader, "links", node, &LINK_KEYS);
+    match (node.get_given("ethernet_mac_address"), node.get_given("name")) {
+        (Some(mac), _) => link.match_mac = Some(reader.parse_mac("links.ethernet_mac_address", mac)?),
+        (None, Some(name)) => link.match_name = Some(reader.parse_interface_name("links.name", name)?),
+        (None, None) => {
+            reader.add_invalid_member("links.ethernet_mac_address", node, "the card's hardware address");
+            return None;
+        }
+    }
+    Some(())
 }
 
 fn parse_link(
@@ -60,20 +115,10 @@ fn parse_link(
     node: &DocumentNode,
     networks: &[&DocumentNode],
 ) -> Option<Link> {
-    if let Some(kind @ ("bond" | "vlan")) = node.get("type").and_then(DocumentNode::as_text) {
-        let expected = "phy: this release sets up Ethernet interfaces only";
-        reader.add_error("links.type", node.line, format!("a {kind}"), expected);
-        return None;
-    }
-    check_other_keys(reader, "links", node, &LINK_KEYS);
     let mut link = Link { id: id.to_owned(), line: node.line, ..Link::default() };
-    match (node.get_given("ethernet_mac_address"), node.get_given("name")) {
-        (Some(mac), _) => link.match_mac = Some(reader.parse_mac("links.ethernet_mac_address", mac)?),
-        (None, Some(name)) => link.match_name = Some(reader.parse_interface_name("links.name", name)?),
-        (None, None) => {
-            reader.add_invalid_member("links.ethernet_mac_address", node, "the card's hardware address");
-            return None;
-        }
+    match find_virtual_type(node) {
+        Some(kind) => read_device(reader, &mut link, kind, node)?,
+        None => read_card(reader, &mut link, node)?,
     }
     link.mtu = node.get_given("mtu").and_then(|mtu| reader.parse_number("links.mtu", mtu, 65535));
     networks.iter().for_each(|network| read_network(reader, &mut link, network));

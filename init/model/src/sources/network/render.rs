@@ -1,8 +1,9 @@
-//! Renders an interface as a systemd.network(5) file.
+//! Renders interfaces as systemd.network(5) and systemd.netdev(5) files.
 
 use std::fmt::Write as _;
 
 use crate::settings::NetworkdFile;
+use crate::sources::network::devices::{Device, list_masters, list_upper};
 use crate::sources::network::{Link, Route};
 
 const HEADER: &str = "# Written by kubeboot from network-config, rendering 2.\n";
@@ -11,25 +12,69 @@ const FIRST_HEADER: &str = "# Written by kubeboot from network-config.\n";
 /// netplan's metric for routes from DHCP. People choose the metrics of their other routes to fit it.
 const DHCP_ROUTE_METRIC: &str = "100";
 
-/// Renders the file. Its name sorts before the image's own files, so it takes precedence. The number makes the name
+/// Renders the files. Their names sort before the image's own, so they take precedence. The number makes a name
 /// unique, and puts the first entry for a card first.
-pub fn render_networkd_file((index, link): (usize, &Link)) -> NetworkdFile {
-    let plain_id: String = link
-        .id
-        .chars()
-        .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_') { c } else { '-' })
-        .take(40)
-        .collect();
-    NetworkdFile { name: format!("10-kubeboot-{index:03}-{plain_id}.network"), text: render_link(link) }
+pub fn render_networkd_files(links: &[Link]) -> Vec<NetworkdFile> {
+    let mut files = Vec::new();
+    for (index, link) in links.iter().enumerate() {
+        let plain_id: String = link
+            .id
+            .chars()
+            .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_') { c } else { '-' })
+            .take(40)
+            .collect();
+        let file = |kind: &str, text| NetworkdFile { name: format!("10-kubeboot-{index:03}-{plain_id}.{kind}"), text };
+        files.extend(link.device.as_ref().map(|device| file("netdev", render_device(link, device))));
+        files.push(file("network", render_link(link, links)));
+    }
+    files
 }
 
-fn render_link(link: &Link) -> String {
+fn render_device(link: &Link, device: &Device) -> String {
+    let mut out = format!("{HEADER}[NetDev]\n");
+    write_setting(&mut out, "Name", link.match_name.as_deref());
+    write_setting(&mut out, "Kind", Some(device.kind.name()));
+    write_setting(&mut out, "MACAddress", link.new_mac.as_deref());
+    write_setting(&mut out, "MTUBytes", link.mtu);
+    out + &render_section(device.kind.section(), &device.options)
+}
+
+fn render_section<'a>(name: &str, lines: impl IntoIterator<Item = &'a String>) -> String {
+    let lines: String = lines.into_iter().map(|line| format!("{line}\n")).collect();
+    if lines.is_empty() { lines } else { format!("\n[{name}]\n{lines}") }
+}
+
+/// Renders the last lines of `[Network]`, which tie an interface to those on top of it, and its options as a port.
+fn render_attachments(link: &Link, links: &[Link]) -> String {
+    let mut out = String::new();
+    // An interface that has no member yet has no carrier either.
+    write_setting(&mut out, "ConfigureWithoutCarrier", link.device.as_ref().map(|_| "yes"));
+    for (upper, device) in list_upper(links, &link.id) {
+        write_setting(&mut out, device.kind.section(), upper.match_name.as_deref());
+    }
+    if let Some((_, master)) = list_masters(links, &link.id).next() {
+        out += "LinkLocalAddressing=no\n";
+        write_setting(&mut out, "PrimarySlave", (master.primary.as_ref() == Some(&link.id)).then_some("yes"));
+        let options = master.port_options.iter().filter(|(id, _)| *id == link.id);
+        out += &render_section("Bridge", options.map(|(_, line)| line));
+    }
+    out
+}
+
+fn render_link(link: &Link, links: &[Link]) -> String {
     let mut out = format!("{HEADER}[Match]\n");
-    // Not every card has a permanent address, so the card is matched by its address before and after a change.
     if let Some(mac) = &link.match_mac {
-        let both = link.new_mac.as_ref().map(|new| format!("{mac} {new}"));
-        write_setting(&mut out, "MACAddress", Some(both.as_ref().unwrap_or(mac)));
-        // A VLAN or a bridge on the card has the same address.
+        if links.iter().any(|link| link.device.is_some()) {
+            // A bond gives all its members one address.
+            write_setting(&mut out, "PermanentMACAddress", Some(mac));
+        } else {
+            // Not every card has a permanent address, so the card is matched by its address before and after a change.
+            let both = link.new_mac.as_ref().map(|new| format!("{mac} {new}"));
+            write_setting(&mut out, "MACAddress", Some(both.as_ref().unwrap_or(mac)));
+        }
+    }
+    // A VLAN or a bridge on the card has the same address, and its name may fit the same pattern.
+    if link.device.is_none() && (link.match_mac.is_some() || links.iter().any(|link| link.device.is_some())) {
         out += "Kind=!*\n";
     }
     write_setting(&mut out, "Name", link.match_name.as_deref());
@@ -62,6 +107,7 @@ fn render_link(link: &Link) -> String {
         write_setting(&mut out, "DNS", Some(server));
     }
     write_setting(&mut out, "Domains", (!link.search.is_empty()).then(|| link.search.join(" ")));
+    out += &render_attachments(link, links);
     out += &render_dhcp(link);
     for route in &link.routes {
         out += &render_route(route);

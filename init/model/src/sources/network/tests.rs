@@ -195,3 +195,50 @@ fn long_lists_get_one_error() {
     let search = make_version2(&format!("nameservers: {{search: '{}'}}", "a! ".repeat(20_000)));
     assert_eq!(render_config(&search).matches("problem").count(), 1);
 }
+
+#[test]
+fn virtual_interfaces_that_do_not_fit_together_are_named() {
+    for (devices, text) in [
+        ("bonds: {bond0: {interfaces: [a, c]}}", "bond0: found the interface \"c\", which has no entry"),
+        ("bonds: {bond0: {}}", "found a bond without members"),
+        ("bonds: {a: {interfaces: [b]}}", "a: found a second entry"),
+        ("bonds: {x: {interfaces: [a]}}\nbridges: {y: {interfaces: [a]}}", "found \"a\" in several bonds or bridges"),
+        ("bonds: {x: {interfaces: [a], parameters: {primary: b}}}", "for \"b\", which is no member"),
+        ("bonds: {x: {interfaces: [a], parameters: {mode: lacp}}}", "expected one of balance-rr, active-backup"),
+        ("bonds: {x: {interfaces: [a], parameters: {mdoe: 4}}}", "parameters.mdoe: found a key that does not exist"),
+        ("bonds: {x: {interfaces: [a], parameters: {up-delay: \"1\\nMode=x\"}}}", "expected a time such as"),
+        ("vlans: {x: {id: 1, link: y}, y: {id: 2, link: x}}", "in a circle"),
+        ("vlans: {x: {id: 4095, link: a}}", "expected a number from 0 to 4094"),
+        ("vlans: {x: {id: 5}}", "vlans.x.link: found no key link"),
+        ("bridges: {cni0: {}}", "does not begin with cni"),
+    ] {
+        assert_outcome(&format!("version: 2\nethernets: {{a: {{}}, b: {{}}}}\n{devices}"), &["problem", text]);
+    }
+    let backup = "ethernets: {a: {dhcp4: true}}\nbonds: {x: {interfaces: [a], parameters: {mode: active-backup}}}";
+    assert_outcome(backup, &["has no monitor interval", "has no use for an address", "!problem"]);
+}
+
+#[test]
+fn bond_takes_cloud_inits_parameters_and_a_clouds_own() {
+    let parameters = "{bond-ad_actor_system: '02:00:00:00:00:01', bond-tlb_dynamic_lb: 1, bond-queue_id: 'a:2'}";
+    let bond = format!("{}- {{type: bond, name: x, bond_interfaces: [a], params: {parameters}}}", make_version1(""));
+    assert_outcome(&bond, &["AdActorSystem=02:00:00:00:00:01 DynamicTransmitLoadBalancing=yes", "!problem"]);
+    let links =
+        "[{id: a, ethernet_mac_address: '52:54:00:00:00:01'}, {id: x, type: bond, bond_links: [a], bond_own: 1}]";
+    assert_outcome(&format!("links: {links}\nnetworks: [{{link: x, type: ipv4_dhcp}}]"), &["bond_own", "!problem"]);
+}
+
+#[test]
+fn running_kernels_addresses_are_left_to_systemd_unless_it_has_a_virtual_interface() {
+    let read = |line: &str| {
+        let fragment = crate::sources::command_line::parse_own_command_line(line.as_bytes());
+        let files = fragment.os.network.into_iter().flat_map(|(_, files)| files).map(|file| file.text);
+        files.chain(fragment.problems.iter().map(ToString::to_string)).collect::<String>()
+    };
+    assert_eq!(read("ip=10.0.0.5::10.0.0.1:24::eno1:none ip=nonsense"), "");
+    assert!(read("vlan=vlan0007:eno1 ip=dhcp").contains("Name=vlan0007\n\n[Network]\nDHCP=ipv4"));
+    assert!(read("vlan=vlan1:a vlan=vlan2:a ip=10.0.0.5:::24:::none").contains("(kernel command line)"));
+    for wrong in ["bond=bond0", "vlan=lan:eno1", "bond=b:a:mode", "vlan=vlan7:a ip=10.0.0.5", "bridge=b:a ip=b:ibft"] {
+        assert!(read(wrong).contains("(kernel command line)"), "{wrong}");
+    }
+}

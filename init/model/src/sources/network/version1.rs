@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 
 use crate::settings::Cidr;
+use crate::sources::network::devices::{Device, DeviceKind, list_lower_ids};
+use crate::sources::network::parameters::read_parameters;
 use crate::sources::network::{Link, NetworkConfigReader, Route, count_address_bits, parse_cidr, parse_prefix_length};
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
@@ -21,18 +23,17 @@ pub fn read_devices(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     let items = reader.limit_entries("config", *line, items);
     for item in items {
         match item.get("type").and_then(DocumentNode::as_text) {
-            Some("physical") => {
-                if let Some(link) = parse_physical(reader, item) {
+            Some(kind @ ("physical" | "bond" | "bridge" | "vlan")) => {
+                if let Some(link) = parse_interface(reader, kind, item) {
                     reader.links.push(link);
                 }
             }
             Some("loopback" | "nameserver" | "route") => {}
-            Some("bond" | "bridge" | "vlan" | "infiniband") => {
-                reader.add_invalid_member("type", item, "physical: this release sets up Ethernet interfaces only");
-            }
-            _ => reader.add_invalid_member("type", item, "physical, nameserver or route"),
+            Some("infiniband") => reader.add_invalid_member("type", item, "physical: InfiniBand is not supported"),
+            _ => reader.add_invalid_member("type", item, "physical, bond, bridge, vlan, nameserver or route"),
         }
     }
+    reader.add_implied_cards();
     // Name servers and routes outside the interfaces apply to those that were read.
     for item in items {
         match item.get("type").and_then(DocumentNode::as_text) {
@@ -51,7 +52,8 @@ fn add_name_servers(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     let dns = node.get("address").map(|node| reader.parse_addresses("nameserver.address", node)).unwrap_or_default();
     let search = node.get("search").map(|node| reader.parse_domains("nameserver.search", node)).unwrap_or_default();
     let interface = node.get_given("interface").and_then(DocumentNode::as_text);
-    let is_meant = |link: &Link| interface.is_none_or(|name| name == link.id);
+    let lower = list_lower_ids(reader);
+    let is_meant = |link: &Link| interface.map_or_else(|| !link.is_only_carrier(&lower), |name| name == link.id);
     if !reader.links.iter().any(is_meant) {
         reader.fragment.add_not_applied("name servers for a card that network-config does not describe");
     }
@@ -65,12 +67,13 @@ fn add_name_servers(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
 fn add_global_route(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     check_route_keys(reader, "route", node);
     let Some(route) = parse_route(reader, "route", node, None) else { return };
-    let is_only_link = reader.links.len() == 1;
+    let lower = list_lower_ids(reader);
+    let is_only_link = reader.links.iter().filter(|link| !link.is_only_carrier(&lower)).count() == 1;
     let reaches_gateway = |link: &&mut Link| {
         let is_in_network = |gateway| {
             link.addresses.iter().any(|(address, prefix)| Cidr { address: *address, prefix: *prefix }.contains(gateway))
         };
-        is_only_link || route.via.is_some_and(is_in_network)
+        is_only_link && !link.is_only_carrier(&lower) || route.via.is_some_and(is_in_network)
     };
     match reader.links.iter_mut().find(reaches_gateway) {
         Some(link) => link.routes.push(route),
@@ -80,18 +83,31 @@ fn add_global_route(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     }
 }
 
-fn parse_physical(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) -> Option<Link> {
-    let mut link = Link { line: node.line, ..Link::default() };
+fn parse_interface(reader: &mut NetworkConfigReader<'_>, kind: &str, node: &DocumentNode) -> Option<Link> {
     let DocumentValue::Map(entries) = &node.value else { return None };
+    let device = match kind {
+        "bond" => Some(Device::new(DeviceKind::Bond)),
+        "bridge" => Some(Device::new(DeviceKind::Bridge)),
+        "vlan" => Some(reader.parse_vlan(kind, node, ["vlan_id", "vlan_link"])),
+        _ => None,
+    };
+    let mut link = Link { line: node.line, device, ..Link::default() };
     for (key, value) in entries.iter().filter(|(_, value)| !value.is_empty()) {
-        match key.as_str() {
-            "type" | "id" | "subnets" => {}
-            "name" => link.id = reader.parse_interface_name("name", value)?,
-            "mac_address" => link.match_mac = reader.parse_mac("mac_address", value),
-            "mtu" => link.mtu = reader.parse_number("mtu", value, 65535),
-            "accept-ra" => link.accept_ra = Some(reader.parse_flag("accept-ra", value)),
-            other => {
-                reader.add_unsupported_key("physical", other, value, &["params", "wakeonlan", "keep_configuration"])
+        match (key.as_str(), &mut link.device) {
+            ("type" | "id" | "subnets", _) => {}
+            ("name", None) => link.id = reader.parse_interface_name("name", value)?,
+            ("name", Some(_)) => link.id = reader.parse_device_name("name", value)?,
+            ("mac_address", None) => link.match_mac = reader.parse_mac("mac_address", value),
+            ("mac_address", Some(_)) => link.new_mac = reader.parse_mac("mac_address", value),
+            ("mtu", _) => link.mtu = reader.parse_number("mtu", value, 65535),
+            ("accept-ra", _) => link.accept_ra = Some(reader.parse_flag("accept-ra", value)),
+            ("vlan_id" | "vlan_link", _) if kind == "vlan" => {}
+            ("params", Some(device)) if kind != "vlan" => read_parameters(reader, device, key, value),
+            (_, Some(device)) if kind != "vlan" && *key == format!("{kind}_interfaces") => {
+                device.lower = reader.parse_ids(key, value);
+            }
+            (other, _) => {
+                reader.add_unsupported_key(kind, other, value, &["params", "wakeonlan", "keep_configuration"])
             }
         }
     }

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use crate::sources::network::devices::{Device, DeviceKind};
+use crate::sources::network::parameters::read_parameters;
 use crate::sources::network::{Link, NetworkConfigReader, Route};
 use crate::sources::tree::{DocumentNode, DocumentValue};
 
@@ -42,18 +44,8 @@ const IGNORED_ETHERNET_KEYS: [&str; 33] = [
     "infiniband-mode",
 ];
 
-const OTHER_DEVICE_KINDS: [&str; 10] = [
-    "bonds",
-    "bridges",
-    "dummy-devices",
-    "modems",
-    "nm-devices",
-    "tunnels",
-    "virtual-ethernets",
-    "vlans",
-    "vrfs",
-    "wifis",
-];
+const OTHER_DEVICE_KINDS: [&str; 7] =
+    ["dummy-devices", "modems", "nm-devices", "tunnels", "virtual-ethernets", "vrfs", "wifis"];
 
 /// netplan's options for DHCP, and systemd's names for them (systemd.network(5)).
 const DHCP_OVERRIDES: [(&str, &str); 7] = [
@@ -75,18 +67,21 @@ pub fn read_netplan(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
             ("version", _) => {}
             _ if value.is_empty() => {}
             ("renderer", DocumentValue::Text(text)) if text.as_str() == "networkd" => {}
-            ("ethernets", DocumentValue::Map(ethernets)) => {
-                for (id, ethernet) in reader.limit_entries(key, value.line, ethernets) {
+            ("ethernets" | "bonds" | "bridges" | "vlans", DocumentValue::Map(interfaces)) => {
+                for (id, interface) in reader.limit_entries(key, value.line, interfaces) {
                     if id == "renderer" {
-                        reader.warn_not_applied("ethernets.renderer", ethernet);
-                    } else if let Some(link) = parse_ethernet(reader, id, ethernet) {
+                        reader.warn_not_applied(&format!("{key}.renderer"), interface);
+                    } else if let Some(link) = parse_interface(reader, key, id, interface) {
                         reader.links.push(link);
                     }
                 }
             }
             ("ethernets", _) => reader.add_invalid_value(key, value, "a group with a key for each card"),
+            ("bonds" | "bridges" | "vlans", _) => {
+                reader.add_invalid_value(key, value, "a group with a key for each name")
+            }
             (kind, _) if OTHER_DEVICE_KINDS.contains(&kind) => {
-                let expected = "ethernets: this release sets up Ethernet interfaces only";
+                let expected = "ethernets, bonds, bridges or vlans";
                 reader.add_error(key, value.line, "a kind of device that is not supported".into(), expected);
             }
             ("renderer" | "openvswitch", _) => reader.warn_not_applied(key, value),
@@ -97,22 +92,24 @@ pub fn read_netplan(reader: &mut NetworkConfigReader<'_>, node: &DocumentNode) {
     }
 }
 
-fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &DocumentNode) -> Option<Link> {
+fn parse_interface(reader: &mut NetworkConfigReader<'_>, group: &str, id: &str, node: &DocumentNode) -> Option<Link> {
     let entries = match &node.value {
         DocumentValue::Map(entries) => entries.as_slice(),
         DocumentValue::Null => &[],
         _ => {
-            reader.add_invalid_value(&format!("ethernets.{id}"), node, "a card with a group of keys such as dhcp4");
+            reader.add_invalid_value(&format!("{group}.{id}"), node, "a card with a group of keys such as dhcp4");
             return None;
         }
     };
-    let mut link = Link { id: id.to_owned(), line: node.line, ..Link::default() };
+    let (device, device_keys) = parse_device(reader, group, id, node);
+    let mut link = Link { id: id.to_owned(), line: node.line, device, ..Link::default() };
     for (key, value) in entries.iter().filter(|(_, value)| value.value != DocumentValue::Null) {
         match key.as_str() {
             // An empty address stays an error, because the card would get none. `link-local: []` is a request.
             _ if value.is_empty() && key != "addresses" && key != "link-local" => {}
+            _ if device_keys.contains(&key.as_str()) => {}
             "auth" => reader.add_error(key, value.line, "802.1X, which is not supported".into(), "a port without it"),
-            "match" => read_match(reader, &mut link, value),
+            "match" if link.device.is_none() => read_match(reader, &mut link, value),
             "macaddress" => link.new_mac = reader.parse_mac(key, value),
             "dhcp4" => link.dhcp4 = reader.parse_flag(key, value),
             "dhcp6" => link.dhcp6 = reader.parse_flag(key, value),
@@ -140,16 +137,42 @@ fn parse_ethernet(reader: &mut NetworkConfigReader<'_>, id: &str, node: &Documen
                 }
             }
             "nameservers" => read_name_servers(reader, &mut link, value),
-            other => reader.add_unsupported_key(&format!("ethernets.{id}"), other, value, &IGNORED_ETHERNET_KEYS),
+            other => reader.add_unsupported_key(&format!("{group}.{id}"), other, value, &IGNORED_ETHERNET_KEYS),
         }
     }
     if link.match_mac.is_none() && link.match_name.is_none() && link.match_driver.is_none() {
-        link.match_name =
-            reader.parse_interface_name("ethernets", &DocumentNode { line: node.line, ..DocumentNode::from_text(id) });
+        let name = DocumentNode { line: node.line, ..DocumentNode::from_text(id) };
+        link.match_name = match link.device {
+            Some(_) => reader.parse_device_name(group, &name),
+            None => reader.parse_interface_name(group, &name),
+        };
         link.match_name.as_ref()?;
     }
     link.routes.dedup();
     Some(link)
+}
+
+/// Returns what makes an entry of `group` a virtual interface, and the keys that have said it.
+fn parse_device(
+    reader: &mut NetworkConfigReader<'_>,
+    group: &str,
+    id: &str,
+    node: &DocumentNode,
+) -> (Option<Device>, &'static [&'static str]) {
+    let prefix = format!("{group}.{id}");
+    let mut device = match group {
+        "bonds" => Device::new(DeviceKind::Bond),
+        "bridges" => Device::new(DeviceKind::Bridge),
+        "vlans" => return (Some(reader.parse_vlan(&prefix, node, ["id", "link"])), &["id", "link"]),
+        _ => return (None, &[]),
+    };
+    if let Some(members) = node.get_given("interfaces") {
+        device.lower = reader.parse_ids(&format!("{prefix}.interfaces"), members);
+    }
+    if let Some(parameters) = node.get_given("parameters") {
+        read_parameters(reader, &mut device, &format!("{prefix}.parameters"), parameters);
+    }
+    (Some(device), &["interfaces", "parameters"])
 }
 
 fn read_name_servers(reader: &mut NetworkConfigReader<'_>, link: &mut Link, node: &DocumentNode) {
