@@ -8,6 +8,8 @@
 //! - [`supervisor`] swaps this machine's release and judges its trial.
 //! - [`reconfigure`] tries other settings on the running node.
 //!
+//! On a stick or from the network, the [`installer`] runs in their place, and writes the image to a disk.
+//!
 //! The [`server`] admits machines through [`enrolment`], and passes admins' requests to [`admin`]. A request for an
 //! upgrade only changes the slot table, from which the supervisor takes its orders. The [`api_client`] talks to API
 //! servers, on a worker through the [`balancer`]. [`sys`] wraps the operating system for all of them.
@@ -25,6 +27,7 @@ pub mod cluster;
 pub mod discovery;
 pub mod enrolment;
 pub mod etcd;
+pub mod installer;
 pub mod machine;
 pub mod mesh;
 pub mod node;

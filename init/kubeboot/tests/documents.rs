@@ -77,6 +77,7 @@ fn documented_boot_errors_exist_in_the_sources() {
         "kubeboot/src/boot/restore.rs",
         "kubeboot/src/cli/init.rs",
         "protocol/src/discovery/console_text.rs",
+        "model/src/disk/encryption.rs",
         "model/src/disk/var_error.rs",
         "model/src/older_var.rs",
         "model/src/settings/founder_keys.rs",

@@ -44,6 +44,7 @@ declare_targets!(
     discovery,
     enrolment,
     images,
+    installer,
     mesh,
     registry,
     release,

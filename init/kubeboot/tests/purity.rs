@@ -22,6 +22,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/discovery/mod.rs",
     "init/kubeboot/src/enrolment/mod.rs",
     "init/kubeboot/src/etcd/mod.rs",
+    "init/kubeboot/src/installer/mod.rs",
     "init/kubeboot/src/machine/mod.rs",
     "init/kubeboot/src/mesh/mod.rs",
     "init/kubeboot/src/node/mod.rs",

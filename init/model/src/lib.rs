@@ -14,6 +14,7 @@ pub mod exit;
 pub mod facts;
 pub mod health;
 pub mod hex;
+pub mod install;
 pub mod kubernetes;
 pub mod newer_data;
 pub mod no_proxy;

@@ -97,6 +97,17 @@ pub const ETCD_WAL: &str = "/var/lib/etcd/member/wal";
 /// The kubelet's root directory.
 pub const KUBELET: &str = "/var/lib/kubelet";
 
+/// What the installer has left for the machine, mode 0700. A reset keeps it.
+pub const INSTALLER_STATE: &str = "/var/lib/kubeboot-installer";
+/// The sources of settings that the installer has read. JSON, mode 0600.
+pub const CARRIED_SOURCES: &str = "/var/lib/kubeboot-installer/sources.json";
+/// The key that opens an encrypted `/var` without the TPM, mode 0600.
+pub const RECOVERY_KEY: &str = "/var/lib/kubeboot-installer/recovery-key";
+/// containerd's images and containers.
+pub const CONTAINERD_DATA: &str = "/var/lib/containerd";
+
+/// Serial ports that are consoles although the kernel does not use them, one on each line. Part of the OS image.
+pub const SERIAL_CONSOLES: &str = "/usr/lib/kubeboot/serial-consoles";
 /// The factory release, part of the OS image.
 pub const FACTORY_RELEASE: &str = "/usr/lib/kubeboot/factory.release";
 /// The settings with the lowest priority, part of the OS image.

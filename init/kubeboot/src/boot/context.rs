@@ -268,6 +268,7 @@ impl BootContext {
             Ok(address) if report.passed => address,
             Ok(_) => return Err(build_preflight_error(errors)),
             Err(timeout) => {
+                note_first_failure(reporter, &facts, settings);
                 if errors.is_empty() {
                     errors
                         .push(format!("{timeout}. Fix: connect the machine's network, or correct its network-config."));
@@ -437,7 +438,14 @@ fn wait_for_node_address(
         // This is news, whatever error the previous attempt ended with.
         reporter.release_held();
         reporter.note(&reminder);
+        note_first_failure(reporter, facts, settings);
         describe_cards_without_driver(root).iter().for_each(|card| reporter.note(card));
+    }
+}
+
+fn note_first_failure(reporter: &mut BootReporter, facts: &Facts, settings: &Settings) {
+    if let Some(network) = facts.network.known() {
+        reporter.note(&network.diagnose_missing_address(settings.cluster.pod_cidr.address.is_ipv4()));
     }
 }
 

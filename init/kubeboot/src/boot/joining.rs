@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use model::console_text::ErrorReport;
 use model::exit::Exit;
+use model::facts::diagnosis::{JoinAttempt, NetworkStep, parse_silent_neighbours};
 use model::kubernetes::kubelet;
 use model::paths;
 use model::plan::PlanStep;
@@ -21,16 +22,17 @@ use crate::boot::reporter::{BootReporter, CommandError};
 use crate::boot::{build_setup_error, read_cluster_record};
 use crate::enrolment::client::{EnrolmentClient, describe_servers, list_known_servers, parse_servers};
 use crate::etcd::{EtcdJoinError, MembershipReply};
-use crate::machine::facts::{LatencyProbe, await_address, gather_facts_with};
+use crate::machine::facts::{LatencyProbe, await_address, gather_facts_with, list_name_servers, read_network};
 use crate::node::execute::EnrolmentResult;
 use crate::node::joined_node_files;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files, systemd};
+use crate::sys::{clock, files, process, systemd};
 use crate::{etcd, node};
 
 /// A shorter check of the etcd membership changed nothing and is not reported.
 const MIN_REPORTED_DURATION: Duration = Duration::from_millis(100);
+const NEIGHBOURS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes the plan of a machine that joins or has joined. A machine that joins uses the cluster's settings
 /// afterwards.
@@ -134,6 +136,7 @@ fn request_admission(
         None => load_node_credential(root, member).map_err(build_setup_error)?,
     };
     let names: Vec<String> = servers.iter().map(ToString::to_string).collect();
+    let hosts: Vec<String> = servers.iter().map(|server| server.host.clone()).collect();
     let search_scope = if names.is_empty() {
         discovery_text::describe_search_scope(member.spec.node.address)
     } else {
@@ -144,7 +147,9 @@ fn request_admission(
     let rejected = |report: ErrorReport| CommandError { exit: Exit::Rejected, report };
     let is_outdated = || member.join_token.is_some() && crate::sources::late_volumes::has_unread_volume(root);
     client
-        .enrol(is_outdated, |report| {
+        .enrol(is_outdated, |report, failed_step| {
+            let mut report = report.clone();
+            report.reasons.splice(0..0, diagnose_failure(root, member.spec.node.address, &hosts, failed_step));
             systemd::notify_status(&report.to_line());
             // This is news, whatever error the previous attempt ended with.
             reporter.release_held();
@@ -158,6 +163,28 @@ fn request_admission(
             });
         })
         .map_err(rejected)
+}
+
+/// Names the first thing that fails on the way to the control planes at `hosts`. It sends nothing: the attempt has left
+/// its traces in the kernel's table of neighbours.
+fn diagnose_failure(
+    root: &SystemRoot,
+    own_address: IpAddr,
+    hosts: &[String],
+    failed_step: NetworkStep,
+) -> Option<String> {
+    let destinations = match failed_step {
+        NetworkStep::Dns => list_name_servers(root).known().cloned().unwrap_or_default(),
+        _ => hosts.iter().filter_map(|host| host.parse().ok()).collect(),
+    };
+    let neighbours = process::run_program("ip", &["neighbour", "show"], NEIGHBOURS_TIMEOUT).unwrap_or_default();
+    let silent_neighbours = parse_silent_neighbours(&neighbours);
+    Some(read_network(root).ok()?.diagnose_join(&JoinAttempt {
+        own_address,
+        destinations,
+        silent_neighbours,
+        failed_step,
+    }))
 }
 
 /// Returns the credential of a returning node, and the control planes to ask.

@@ -110,6 +110,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     if let Err(error) = os::set_host_name(name) {
         reporter.note(&format!("can't set the host name {name}: {error}"));
     }
+    prepare_disks(root, settings).iter().for_each(|problem| reporter.note(problem));
     let lock = node_files::lock_node_files(root).map_err(build_setup_error)?;
     if context.knows_cluster_settings() {
         // containerd and the local image need no certificate, so they start while certificates are created.
@@ -316,6 +317,16 @@ fn render_kubernetes_files(
         node::read_active_release(root).map(|release| release.kubernetes).unwrap_or_else(|_| "unknown".to_owned());
     reporter.report_step(&format!("render {} files for Kubernetes {release}", written.len()), StepOutcome::Done, took);
     Ok(())
+}
+
+/// Mounts the disk for containers before containerd starts. Returns the problems, none of which stops the node.
+fn prepare_disks(root: &SystemRoot, settings: &Settings) -> Vec<String> {
+    let disk = settings.addon_values.container_disk.as_deref();
+    let mut problems = Vec::from_iter(disk.and_then(|disk| volume_disk::prepare_container_disk(root, disk)));
+    if settings.install.encrypt == Some(true) && !crate::machine::is_var_encrypted(root) {
+        problems.push("/var is not encrypted: install.encrypt counts only when the installer creates it".to_owned());
+    }
+    problems
 }
 
 /// Prepares the folders of network plugins and of volumes. Returns the problems, none of which stops the node.

@@ -19,7 +19,7 @@ use crate::sys::root::SystemRoot;
 const REMOVED_PATHS: [&str; 11] = [
     paths::ETCD_DATA,
     paths::KUBELET,
-    "/var/lib/containerd",
+    paths::CONTAINERD_DATA,
     "/var/lib/cni",
     "/var/lib/flannel",
     "/var/log/pods",

@@ -2,6 +2,7 @@
 //! modules below it.
 
 mod addon;
+mod address_dialog;
 mod admin;
 mod backup;
 mod check;
@@ -21,6 +22,7 @@ mod output;
 mod plan;
 mod preflight;
 mod prompt;
+mod recovery_key;
 mod release;
 mod reset;
 mod rollback;
@@ -75,6 +77,9 @@ enum LocalCommand {
     /// In the initrd: mount /var, make /etc writable for this boot, and set the machine ID
     #[command(hide = true)]
     Initrd(initrd::Args),
+    /// In the installer's initrd: write the image to a disk
+    #[command(hide = true)]
+    Installer(crate::installer::Args),
     /// Reconcile add-ons, labels and certificates
     #[command(hide = true)]
     Agent(agent::Args),
@@ -171,6 +176,8 @@ enum RemoteCommand {
     Plan(plan::Args),
     /// Show how long each phase of a machine's boot took
     Timeline(timeline::Args),
+    /// Show the key that opens a machine's encrypted /var without its TPM
+    RecoveryKey(recovery_key::Args),
     /// Return a machine to its state before the first boot
     Reset(reset::Args),
 }
@@ -316,6 +323,7 @@ pub fn main() -> std::process::ExitCode {
             | LocalCommand::Health(_)
             | LocalCommand::Images(_)
             | LocalCommand::Initrd(_)
+            | LocalCommand::Installer(_)
             | LocalCommand::OsHealth(_)
             | LocalCommand::Guestinfo
             | LocalCommand::Supervise(_)
@@ -352,6 +360,7 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
         RemoteCommand::Preflight(args) => preflight::run(&args, target),
         RemoteCommand::Plan(args) => plan::run(&args, target),
         RemoteCommand::Timeline(args) => timeline::run(&args, target),
+        RemoteCommand::RecoveryKey(args) => recovery_key::run(&args, target),
         RemoteCommand::Reset(args) => reset::run(&args, target),
     }
 }
@@ -360,6 +369,7 @@ fn run_local_command(command: LocalCommand) -> Exit {
     match command {
         LocalCommand::Boot(args) => boot::run(&args),
         LocalCommand::Initrd(args) => initrd::run(&args),
+        LocalCommand::Installer(args) => crate::installer::run(&args),
         LocalCommand::Check(args) => check::run(&args),
         LocalCommand::Init(args) => init::run(&args),
         LocalCommand::Join(args) => join::run(&args),

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use crate::boot::CommandError;
 use crate::cli::init::{BOOT_UNIT, BootProgress, PrintNote};
-use crate::cli::{init, join};
+use crate::cli::{address_dialog, init, join};
 use crate::machine::console::Console;
 use crate::release::releases;
 use crate::sources::{self, late_volumes};
@@ -110,6 +110,9 @@ fn read_commands(root: &SystemRoot, console: &mut Console, state: &Mutex<PromptS
         if let PromptCommand::Join(TypedArguments { token: token @ None, .. }) = &mut command {
             let Ok(Some(line)) = console.ask_secret("Token (kb1w-…), which is not shown: ") else { continue };
             *token = Some(line);
+        }
+        if let PromptCommand::Init(arguments) | PromptCommand::Join(arguments) = &mut command {
+            address_dialog::add_missing_address(root, console, &mut arguments.settings);
         }
         let mut state = lock_state(state);
         if state.is_finished || run_command(root, console, &mut state, command) {

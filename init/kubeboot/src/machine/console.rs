@@ -139,6 +139,17 @@ impl Console {
         self.read_answer(question, |terminal| EchoGuard::disable_echo(terminal).ok())
     }
 
+    /// Shows what is typed again, on consoles whose question for a secret stays without an answer.
+    pub fn enable_echo(&self) {
+        for device in &self.devices {
+            if let Ok(mut attributes) = tcgetattr(device) {
+                attributes.local_flags.insert(LocalFlags::ECHO);
+                // An error means that the terminal is gone.
+                let _ = tcsetattr(device, SetArg::TCSANOW, &attributes);
+            }
+        }
+    }
+
     /// Calls `disable_echo` before it prints the question, because the answer may arrive at once.
     fn read_answer(
         &mut self,

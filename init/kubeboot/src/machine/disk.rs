@@ -7,8 +7,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use model::disk::encryption::LUKS_MAGIC;
 use model::disk::gpt::{self, GptPartition};
-use model::disk::{Disk, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
+use model::disk::{Disk, ESP_LABEL, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
 use model::paths;
 use model::upgrade::surroundings::DiskSpace;
 use rustix::fs::{major, minor};
@@ -114,6 +115,23 @@ fn read_partition_table(device: &Path, block_size: u64) -> Result<Vec<GptPartiti
         .map_err(HostError::unexpected)
 }
 
+/// Finds a partition of another disk with the UUID of this disk's ESP, by what udev knows. Two paths to one disk have
+/// one WWN.
+pub fn find_cloned_esp(system: &SystemRoot, disk: &Disk) -> Option<String> {
+    let read_identity = |name: &str| {
+        let number = read_text(&system.path("/sys/class/block").join(name).join("dev")).ok()?;
+        let record = read_text(&system.path("/run/udev/data").join(format!("b{}", number.trim()))).ok()?;
+        let find = |key: &str| record.lines().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
+        Some((find("E:ID_PART_ENTRY_UUID=")?, find("E:ID_WWN=")))
+    };
+    let esp = &disk.partitions.iter().find(|partition| partition.label == ESP_LABEL)?.device;
+    let (uuid, wwn) = read_identity(esp)?;
+    let devices = files::list_directory(&system.path("/sys/class/block")).ok()?;
+    let mut others = devices.iter().filter_map(|path| path.file_name()?.to_str()).filter(|name| name != esp);
+    let is_clone = |name: &&str| read_identity(name).is_some_and(|it| it.0 == uuid && (wwn.is_none() || it.1 != wwn));
+    others.find(is_clone).map(str::to_owned)
+}
+
 /// Returns the device's name below `/dev`.
 fn read_device_name(folder: &Path) -> Result<String, HostError> {
     let text = read_text(&folder.join("uevent"))?;
@@ -164,6 +182,20 @@ pub fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError>
     length
         .map(|length| length < partition_length)
         .ok_or_else(|| HostError::unexpected(format!("{} has no ext4 file system", device.display())))
+}
+
+/// Whether a partition begins with a LUKS header.
+pub fn is_encrypted(device: &Path) -> bool {
+    let mut magic = [0; LUKS_MAGIC.len()];
+    File::open(device).and_then(|file| file.read_exact_at(&mut magic, 0)).is_ok() && magic == LUKS_MAGIC
+}
+
+/// Returns the length of a block device in bytes.
+///
+/// # Errors
+/// It can't be opened.
+pub fn measure_device(device: &Path) -> std::io::Result<u64> {
+    std::io::Seek::seek(&mut File::open(device)?, std::io::SeekFrom::End(0))
 }
 
 /// Reads the bytes at the position of an ext4 superblock.

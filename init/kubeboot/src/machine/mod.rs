@@ -11,11 +11,24 @@ pub mod mounts;
 pub mod oci;
 pub mod os;
 pub mod pci;
-pub mod volume_disk;
-
-/// Whether udev has events left, and so may still load a driver or find a label. `udevadm settle` tests the same file.
-pub fn is_udev_busy(root: &crate::sys::root::SystemRoot) -> bool {
-    root.path("/run/udev/queue").exists()
-}
 pub mod steps;
 pub mod sysctls;
+pub mod volume_disk;
+
+use crate::sys::root::SystemRoot;
+
+/// Whether udev has events left, and so may still load a driver or find a label. `udevadm settle` tests the same file.
+pub fn is_udev_busy(root: &SystemRoot) -> bool {
+    root.path("/run/udev/queue").exists()
+}
+
+/// Whether the firmware starts only signed programs.
+pub fn is_secure_boot_on(root: &SystemRoot) -> bool {
+    // Four bytes of attributes come before the value.
+    let variable = root.path("/sys/firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c");
+    std::fs::read(variable).is_ok_and(|bytes| bytes.get(4) == Some(&1))
+}
+
+pub fn is_var_encrypted(root: &SystemRoot) -> bool {
+    root.path("/dev/mapper").join(model::disk::encryption::MAPPING_NAME).exists()
+}

@@ -1,17 +1,21 @@
-//! Mounts the disk of the setting `storage.disk`.
+//! Mounts the disks of the settings `storage.disk` and `storage.container-disk`.
 
 use std::time::Duration;
 
-use model::disk::volumes::{DiskContents, LABEL, judge_disk};
+use model::disk::volumes::{CONTAINER_LABEL, DiskContents, LABEL, judge_disk};
 use model::kubernetes::addons::storage::{DISK_FOLDER, FOLDER};
+use model::paths;
 
 use crate::machine::mounts;
 use crate::sys::error::{Context, HostError};
+use crate::sys::files::directory_removal::clear_directory;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process, wait};
 
 /// Why the disk is not mounted, for `kubeboot status`.
 const PROBLEM_FILE: &str = "/run/kubeboot/volume-disk-problem";
+/// The file on the containers' disk with the ID of the machine whose containers these are.
+const OWNER_FILE: &str = "kubeboot-machine-id";
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Checking a large disk takes long.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -33,22 +37,59 @@ pub fn prepare_disk(root: &SystemRoot, disk: Option<&str>) -> Option<String> {
 }
 
 fn mount_disk(root: &SystemRoot, disk: &str) -> Result<(), HostError> {
-    let (device, target) = (root.path(disk), root.path(DISK_FOLDER));
+    let target = root.path(DISK_FOLDER);
     if mounts::is_mount_point(&target) {
         return Ok(());
     }
     files::create_directory(&root.path(FOLDER), 0o755).and_then(|()| files::create_directory(&target, 0o700))?;
+    prepare_file_system(root, disk, LABEL)?;
+    mounts::mount_state(&root.path(disk), &target).context("mount")
+}
+
+/// Returns the problem, if there is one. containerd then uses `/var`: all that it keeps can be pulled or made again.
+pub fn prepare_container_disk(root: &SystemRoot, disk: &str) -> Option<String> {
+    let error = mount_container_disk(root, disk).err()?;
+    Some(format!(
+        "storage.container-disk {disk} is not used: {error}. Images and containers are on /var. Fix: attach an empty \
+         disk, or name another with kubeboot settings apply, and restart the machine"
+    ))
+}
+
+fn mount_container_disk(root: &SystemRoot, disk: &str) -> Result<(), HostError> {
+    let target = root.path(paths::CONTAINERD_DATA);
+    if mounts::is_mount_point(&target) {
+        return Ok(());
+    }
+    if files::exists(&root.path("/run/containerd/containerd.sock")) {
+        return Err(HostError::unexpected("containerd runs already"));
+    }
+    prepare_file_system(root, disk, CONTAINER_LABEL)?;
+    // The mount would hide these files, and nobody could free their space.
+    clear_directory(&target, &[]).context(paths::CONTAINERD_DATA)?;
+    mounts::mount_state(&root.path(disk), &target).context("mount")?;
+    // A reset gives the machine a new ID, and does not see this disk.
+    let id = std::fs::read(root.path(paths::MACHINE_ID)).context(paths::MACHINE_ID)?;
+    if files::read_optional(&target.join(OWNER_FILE))?.as_ref() != Some(&id) {
+        clear_directory(&target, &["lost+found".as_ref()])?;
+        files::write_atomic(&target.join(OWNER_FILE), &id, 0o600)?;
+    }
+    Ok(files::set_mode(&target, 0o710)?)
+}
+
+/// Formats an empty disk, and checks one that has the file system with this label.
+fn prepare_file_system(root: &SystemRoot, disk: &str, label: &str) -> Result<(), HostError> {
+    let device = root.path(disk);
     let is_present = || if device.exists() { Ok(()) } else { Err("the machine has no such device".to_owned()) };
     wait::wait_until("the disk", DEVICE_TIMEOUT, Duration::from_millis(200), is_present)?;
     let probe = process::capture_output("blkid", &["--probe", "--output=export", disk], PROGRAM_TIMEOUT)?;
-    match judge_disk(probe.status.code(), &probe.stdout, &probe.stderr) {
+    match judge_disk(label, probe.status.code(), &probe.stdout, &probe.stderr) {
         DiskContents::Other(found) => return Err(HostError::unexpected(found)),
         DiskContents::Nothing => {
             let arguments =
-                ["-q", "-L", LABEL, "-m", "0", "-I", "256", "-O", "quota,project", "-E", "quotatype=prjquota", disk];
+                ["-q", "-L", label, "-m", "0", "-I", "256", "-O", "quota,project", "-E", "quotatype=prjquota", disk];
             process::run_program("mkfs.ext4", &arguments, PROGRAM_TIMEOUT)?;
         }
-        DiskContents::Volumes => {
+        DiskContents::Own => {
             let check = process::capture_output("e2fsck", &["-p", disk], PROGRAM_TIMEOUT)?;
             // e2fsck(8): 1 and 2 say that errors were corrected.
             if check.status.code().is_none_or(|code| code > 3) {
@@ -56,7 +97,7 @@ fn mount_disk(root: &SystemRoot, disk: &str) -> Result<(), HostError> {
             }
         }
     }
-    mounts::mount_state(&device, &target).context("mount")
+    Ok(())
 }
 
 /// Returns none if the settings name no disk.

@@ -84,6 +84,7 @@ pub fn read_running_os_image(root: &SystemRoot) -> Result<RunningOsImage, HostEr
     Ok(RunningOsImage {
         info: OsImageInfo { root_hash, ..read_os_image_info(root)? },
         has_boot_loader: files::exists(&variable),
+        needs_same_signer: crate::machine::is_secure_boot_on(root) || crate::machine::is_var_encrypted(root),
     })
 }
 

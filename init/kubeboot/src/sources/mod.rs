@@ -105,6 +105,8 @@ fn gather_sources_with<M: AsRef<Path>>(
     gathered.manual = read_source_file(&mut gathered, Source::Manual, &root.path(paths::MANUAL_SETTINGS));
     gather_volumes(&mut gathered, root, mount);
     cloud::gather_answers(&mut gathered, root);
+    let installer = Source::UserData { file: "the installer".to_owned() };
+    gathered.carried = read_source_file(&mut gathered, installer, &root.path(paths::CARRIED_SOURCES));
     gathered.baked = read_source_file(&mut gathered, Source::Baked, &root.path(paths::IMAGE_SETTINGS));
     gathered
 }

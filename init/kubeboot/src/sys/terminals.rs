@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 
 use model::paths;
 use nix::libc;
+use nix::sys::termios;
 
 use crate::sys::root::SystemRoot;
 
@@ -20,7 +21,27 @@ pub fn open_other_consoles(root: &SystemRoot) -> Vec<File> {
     let read = |path| fs::read_to_string(root.path(path)).unwrap_or_default();
     let (active, event_device) = (read("/sys/class/tty/console/active"), read(paths::REPORT_DEVICE));
     let names = active.split_whitespace().rev().skip(1).filter(|name| *name != event_device);
-    names.filter_map(|name| open_terminal(root, name).ok()).collect()
+    let (ports, command_line) = (read(paths::SERIAL_CONSOLES), read("/proc/cmdline"));
+    // The boot opens its consoles before it has read which device gets its events.
+    let is_reporting = |name: &str| {
+        name == event_device
+            || command_line.split_whitespace().any(|it| it.starts_with("kubeboot.report=") && it.ends_with(name))
+    };
+    let ports = ports.lines().filter(|port| !is_reporting(port) && active.split_whitespace().all(|it| it != *port));
+    let ports = ports.filter_map(|port| open_serial_port(root, port).ok());
+    names.filter_map(|name| open_terminal(root, name).ok()).chain(ports).collect()
+}
+
+/// Opens a port for a BMC's serial-over-LAN. Linux takes only one serial port as a console, and leaves the others at
+/// 9600 baud. A port that the machine lacks has no attributes.
+fn open_serial_port(root: &SystemRoot, name: &str) -> io::Result<File> {
+    let port = open_terminal(root, name)?;
+    let mut attributes = termios::tcgetattr(&port)?;
+    // The libc crate binds `cfsetspeed` to a versioned symbol, which a static glibc does not have.
+    attributes.control_flags.remove(termios::ControlFlags::CBAUD);
+    attributes.control_flags.insert(termios::ControlFlags::from_bits_retain(libc::B115200));
+    termios::tcsetattr(&port, termios::SetArg::TCSANOW, &attributes)?;
+    Ok(port)
 }
 
 /// Opens the first virtual terminal, if the machine has a screen that shows it.

@@ -32,7 +32,8 @@ pub struct Esp {
 impl Esp {
     pub fn open(root: &SystemRoot) -> Result<Self, HostError> {
         let disks = disk::find_disks_of_mount(root, &root.path(paths::STATE))?;
-        let esp = disks.iter().flat_map(|disk| &disk.partitions).find(|partition| partition.label == "esp");
+        let esp =
+            disks.iter().flat_map(|disk| &disk.partitions).find(|partition| partition.label == model::disk::ESP_LABEL);
         let esp = esp.ok_or_else(|| HostError::unexpected("the disk has no partition with the label esp"))?;
         let device = &format!("/dev/{}", esp.device);
         let mount_point = root.path(ESP_MOUNT);

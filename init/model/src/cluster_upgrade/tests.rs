@@ -41,6 +41,7 @@ fn build_report(is_control_plane: bool, version: ReleaseVersion) -> NodeReport {
         os_image: RunningOsImage {
             info: OsImageInfo { level: 1, version: 1, ..OsImageInfo::default() },
             has_boot_loader: true,
+            needs_same_signer: false,
         },
         spare_bytes: 1 << 30,
         is_settled: true,

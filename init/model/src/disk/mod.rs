@@ -1,6 +1,7 @@
 //! Finds the partition for `/var`: the one labelled `kubeboot-var` on the disk that the machine booted from, even if
 //! other disks use the same label. If no such partition is usable, [`VarError`] explains why.
 
+pub mod encryption;
 pub mod ext4;
 mod fsck;
 pub mod gpt;
@@ -13,7 +14,9 @@ pub use var_error::VarError;
 /// The GPT label of the partition for `/var`. `units/repart.d/30-var.conf` creates it at the first boot.
 pub const VAR_LABEL: &str = "kubeboot-var";
 /// The GPT label of the empty partitions reserved for the next image.
-const EMPTY_LABEL: &str = "_empty";
+pub const EMPTY_LABEL: &str = "_empty";
+/// The GPT label of the EFI system partition.
+pub const ESP_LABEL: &str = "esp";
 
 const MIB: u64 = 1 << 20;
 /// The minimum size of the partition for `/var`, in bytes (`units/repart.d/30-var.conf`).
@@ -25,6 +28,9 @@ const NEXT_IMAGE_BYTES: u64 = (1024 + 16) * MIB;
 const LUKS_HEADER_BYTES: u64 = 32 * MIB;
 /// The most space that alignment and the backup partition table at the end of the disk can take, in bytes.
 const PARTITIONING_OVERHEAD_BYTES: u64 = MIB;
+/// The smallest disk on which a node starts, in bytes. The ESP ends at 513 MiB.
+pub const MIN_DISK_BYTES: u64 =
+    513 * MIB + 2 * NEXT_IMAGE_BYTES + MIN_VAR_BYTES + LUKS_HEADER_BYTES + PARTITIONING_OVERHEAD_BYTES;
 
 /// A disk with its partitions, as the kernel sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]

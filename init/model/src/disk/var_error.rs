@@ -1,7 +1,7 @@
 //! Why `/var` can't be used, and the error reports for it.
 
 use crate::console_text::ErrorReport;
-use crate::disk::{LUKS_HEADER_BYTES, MIB, MIN_VAR_BYTES, PARTITIONING_OVERHEAD_BYTES, VAR_LABEL};
+use crate::disk::{LUKS_HEADER_BYTES, MIB, MIN_VAR_BYTES, PARTITIONING_OVERHEAD_BYTES, VAR_LABEL, encryption};
 use crate::older_var;
 
 /// Why `/var` can't be used. Sizes are in bytes.
@@ -11,6 +11,10 @@ pub enum VarError {
     UnreadableDisk(String),
     /// The root and its hash tree are on several disks, with these names.
     SeveralDisks(Vec<String>),
+    /// Another disk has the same partition UUIDs, so nothing tells from which one the machine has started.
+    Clone { disk: String, other_partition: String },
+    /// It is encrypted, and this initrd has no console on which to ask for the recovery key.
+    Locked { device: String, reason: String },
     /// Several partitions of the disk have the label for `/var`.
     SeveralPartitions {
         /// The disk.
@@ -62,9 +66,11 @@ impl VarError {
     /// Builds the error report for people.
     pub fn to_report(&self) -> ErrorReport {
         match self {
-            VarError::UnreadableDisk(_) | VarError::SeveralDisks(_) | VarError::SeveralPartitions { .. } => {
-                self.not_found_report()
-            }
+            VarError::UnreadableDisk(_)
+            | VarError::SeveralDisks(_)
+            | VarError::Clone { .. }
+            | VarError::SeveralPartitions { .. } => self.not_found_report(),
+            VarError::Locked { device, reason } => encryption::report_locked_var(device, reason),
             VarError::DiskTooSmall { .. } | VarError::NotCreated { .. } => self.not_created_report(),
             VarError::Older(evidence) => older_var::build_report(evidence),
             VarError::Damaged { .. } | VarError::Unmountable { .. } => self.damaged_report(),
@@ -73,7 +79,7 @@ impl VarError {
 
     fn not_found_report(&self) -> ErrorReport {
         let fix = match self {
-            VarError::SeveralDisks(_) => {
+            VarError::SeveralDisks(_) | VarError::Clone { .. } => {
                 "detach all disks with a copy of this image except one, and start the machine again."
             }
             VarError::SeveralPartitions { .. } => {
@@ -125,7 +131,12 @@ impl VarError {
     /// Describes the cause on one line.
     fn reason(&self) -> String {
         match self {
-            VarError::UnreadableDisk(reason) | VarError::Older(reason) => reason.clone(),
+            VarError::UnreadableDisk(reason) | VarError::Older(reason) | VarError::Locked { reason, .. } => {
+                reason.clone()
+            }
+            VarError::Clone { disk, other_partition } => {
+                format!("{disk} and the disk of {other_partition} are copies of one image, with the same UUIDs")
+            }
             VarError::SeveralDisks(disks) => {
                 format!("the root and its hash tree are on {}: disks that carry the same image", disks.join(" and "))
             }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub mod diagnosis;
 mod identity;
 pub mod kernel;
 mod name;
@@ -20,6 +21,7 @@ pub use kernel::{Kernel, KernelVersion, ModuleState};
 pub use name::{MAX_NODE_NAME_LENGTH, NameProblem, choose_node_name, choose_platform_name, find_rfc1123_problem};
 pub(crate) use network::is_node_internal;
 pub use network::{Interface, InterfaceAddress, Network, NetworkdLink, NodeAddress, NodeAddressError, Route};
+pub(crate) use network_ready::matches_glob;
 pub use network_ready::{NotReady, OTHER_LINKS_TIMEOUT};
 pub use ports::{ListeningSocket, SocketOwner};
 

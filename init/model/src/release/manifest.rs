@@ -85,6 +85,9 @@ pub struct OsImageInfo {
     /// dm-verity's hash of the root file system, which therefore can't contain it. Manifests of 0dd3f56 have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_hash: Option<String>,
+    /// SHA-256 of the certificate whose key has signed the kernel image, for Secure Boot and for the TPM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signer: Option<String>,
 }
 
 fn is_zero(number: &u32) -> bool {

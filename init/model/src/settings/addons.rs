@@ -25,6 +25,8 @@ pub struct AddOnSettings {
     pub max_percent: Option<u8>,
     #[serde(rename = "storage.disk", skip_serializing_if = "Option::is_none")]
     pub disk: Option<String>,
+    #[serde(rename = "storage.container-disk", skip_serializing_if = "Option::is_none")]
+    pub container_disk: Option<String>,
 }
 
 /// An entry of `addresses.pool`: an address, a block, or the first and the last address with a hyphen.

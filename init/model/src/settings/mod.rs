@@ -98,6 +98,8 @@ pub struct Settings {
     pub addon_values: addons::AddOnSettings,
     #[serde(flatten)]
     pub programs: programs::ProgramSettings,
+    #[serde(flatten)]
+    pub install: crate::install::InstallSettings,
     /// The digest of what the cluster's settings have laid over these. Pinned settings have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<crate::release::manifest::Digest>,
@@ -133,6 +135,7 @@ impl Default for Settings {
             addons: crate::kubernetes::addons::list_default_addons(true),
             addon_values: addons::AddOnSettings::default(),
             programs: programs::ProgramSettings::default(),
+            install: crate::install::InstallSettings::default(),
             revision: None,
             os: OsSettings::default(),
         }
@@ -338,7 +341,7 @@ pub struct OsSettings {
 pub struct NetworkdFile {
     /// File name below `/run/systemd/network`, such as `10-kubeboot-eth0.network`.
     pub name: String,
-    /// The text (systemd.network(5), systemd.link(5)).
+    /// The text (systemd.network(5), systemd.netdev(5)).
     pub text: String,
 }
 

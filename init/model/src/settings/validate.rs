@@ -2,6 +2,7 @@
 
 mod addons;
 mod cluster;
+mod install;
 mod programs;
 
 use std::collections::BTreeMap;
@@ -211,6 +212,7 @@ impl Validator {
             addons: self.parse_addons(),
             addon_values: self.parse_addon_values(),
             programs: self.parse_programs(),
+            install: self.parse_install(),
             revision: None,
             os: OsSettings::default(),
         }

@@ -6,11 +6,37 @@ use zeroize::Zeroizing;
 
 use crate::settings::keys::{self, ValueType};
 use crate::settings::redaction::contains_token;
-use crate::settings::{Origin, SettingError, Source, quote_input};
-use crate::sources::command_line::{Parameter, split_parameters};
+use crate::settings::{Fragment, Origin, SettingError, Source, quote_input};
+use crate::sources::command_line::{self, Parameter, split_parameters};
+use crate::sources::network::NETWORK_PARAMETERS;
+use crate::sources::tree::{self, DocumentNode, DocumentValue};
+use crate::sources::{add_syntax_error, decode_text, schema};
+
+/// The key under which the text has the parameters of dracut that were typed, such as `ip=`.
+const NETWORK_KEY: &str = "network-parameters";
+
+/// Parses the text that [`render_toml`] has made.
+pub(super) fn parse_manual_settings(bytes: &[u8]) -> Fragment {
+    let mut fragment = Fragment::empty(Source::Manual);
+    match decode_text(&mut fragment, bytes).map(tree::parse_toml) {
+        Some(Ok(mut node)) => {
+            if let Some(line) = node.get(NETWORK_KEY).and_then(DocumentNode::as_text) {
+                command_line::read_network(&mut fragment, line);
+            }
+            if let DocumentValue::Map(entries) = &mut node.value {
+                entries.retain(|(name, _)| name != NETWORK_KEY);
+            }
+            schema::read_settings(&mut fragment, &node);
+        }
+        Some(Err(error)) => add_syntax_error(&mut fragment, error, "TOML"),
+        None => {}
+    }
+    fragment
+}
 
 /// Renders `key=value` pairs, as on the kernel command line but without the prefix `kubeboot.`, as TOML. A key that is
 /// a list may be repeated; for any other key the last value wins. The reader of the TOML validates keys and values.
+/// dracut's parameters for a network may be among the pairs.
 ///
 /// # Errors
 /// One for each argument that is not a pair.
@@ -23,6 +49,7 @@ pub fn render_toml<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Z
             problems.push(SettingError::unexpected(origin, quote_input(argument), "KEY=VALUE, such as name=cp-1"));
             continue;
         };
+        let (name, value) = if NETWORK_PARAMETERS.contains(&name) { (NETWORK_KEY, argument) } else { (name, value) };
         let name = keys::resolve_former_name(name.strip_prefix("kubeboot.").unwrap_or(name)).replace('_', "-");
         match settings.iter_mut().find(|(previous, _)| *previous == name) {
             Some((_, values)) => values.push(value.to_owned()),
@@ -39,11 +66,44 @@ pub fn render_toml<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Z
         let value = match keys::find_key(&name).map(|key| key.value_type) {
             Some(ValueType::Lines | ValueType::Pairs) => Value::Array(values.into_iter().map(Value::String).collect()),
             Some(ValueType::List | ValueType::Map | ValueType::MapOfLists) => Value::String(values.join(",")),
+            _ if name == NETWORK_KEY => Value::String(values.join(" ")),
             _ => Value::String(values.pop().unwrap_or_default()),
         };
         text.push_str(&format!("{} = {value}\n", Value::String(name)));
     }
     Ok(text)
+}
+
+/// Whether any of these `KEY=VALUE` pairs is one of dracut's parameters for a network.
+pub fn has_network_parameters(pairs: &[String]) -> bool {
+    pairs.iter().filter_map(|pair| pair.split_once('=')).any(|(name, _)| NETWORK_PARAMETERS.contains(&name))
+}
+
+/// What a person has answered when the prompt asked for an address. They are validated as parameters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AddressAnswers {
+    pub card: String,
+    /// With its prefix length.
+    pub address: String,
+    pub gateway: String,
+    pub name_server: String,
+    pub vlan: String,
+}
+
+impl AddressAnswers {
+    pub fn to_parameters(&self) -> Vec<String> {
+        // A blank would begin another parameter.
+        let clean = |answer: &str| if answer == "none" { String::new() } else { answer.replace(' ', "_") };
+        let [card, gateway, name_server, vlan] =
+            [&self.card, &self.gateway, &self.name_server, &self.vlan].map(|it| clean(it));
+        let address = clean(&self.address);
+        let (address, prefix) = address.split_once('/').unwrap_or((&address, ""));
+        let interface = if vlan.is_empty() { card.clone() } else { format!("vlan{vlan}") };
+        let mut parameters = vec![format!("ip=[{address}]::[{gateway}]:{prefix}::{interface}:none")];
+        parameters.extend((!vlan.is_empty()).then(|| format!("vlan={interface}:{card}")));
+        parameters.extend((!name_server.is_empty()).then(|| format!("nameserver={name_server}")));
+        parameters
+    }
 }
 
 /// The arguments of `init` and `join` as a person types them, in any order. It has no `Debug`, because it holds a token.
@@ -152,6 +212,27 @@ mod tests {
         for ambiguous in ["cp-1 cp-2", "kb1w-0 kb1w-1", "admin=ssh-ed25519 AAAA ann"] {
             assert_eq!(parse(ambiguous), None, "{ambiguous}");
         }
+    }
+
+    #[test]
+    fn answers_about_an_address_become_a_network() {
+        let render = |answers: [&str; 4]| {
+            let [address, gateway, name_server, vlan] = answers.map(str::to_owned);
+            let parameters =
+                AddressAnswers { card: "eno1".into(), address, gateway, name_server, vlan }.to_parameters();
+            let toml = render_toml(parameters.iter().map(String::as_str)).expect("pairs");
+            let sources = RawSources { manual: Some(toml.as_bytes().to_vec().into()), ..RawSources::default() };
+            let network = validate_inputs(parse_sources(&sources)).ok()?.settings.os.network;
+            Some(network.into_iter().map(|file| file.text).collect::<String>())
+        };
+        let plain = render(["10.0.0.5/23", "10.0.0.1", "", "none"]).expect("valid");
+        assert!(
+            ["Name=eno1", "Address=10.0.0.5/23", "Gateway=10.0.0.1"].iter().all(|it| plain.contains(it)),
+            "{plain}"
+        );
+        let tagged = render(["fd00::5", "fd00::1", "fd00::2", "7"]).expect("valid");
+        assert!(["VLAN=vlan7", "Address=fd00::5/64", "DNS=fd00::2"].iter().all(|it| tagged.contains(it)), "{tagged}");
+        assert_eq!([["10.0.0.256/24", "", "", ""], ["10.0.0.5", "router", "", ""]].map(render), [None, None]);
     }
 
     #[test]

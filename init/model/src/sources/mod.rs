@@ -2,6 +2,7 @@
 //!
 //! `kubeboot::sources` reads the bytes, up to a limit. This module has no side effects.
 
+mod carried;
 pub mod cloud;
 mod cloud_config;
 mod command_line;
@@ -22,6 +23,7 @@ mod volume;
 
 use std::collections::BTreeMap;
 
+pub use carried::carry_sources;
 pub use ignition::{ContentsError, RemoteFile};
 pub use source_files::{ImageFormat, REJECTED_STATE, SourceFiles, check_sources, detect_volume_image, quote_parameter};
 pub use volume::{UserDataVolume, VolumeLayout};
@@ -46,6 +48,8 @@ pub struct RawSources {
     pub command_line: SecretBytes,
     /// Volumes with user-data. The first one takes precedence.
     pub volumes: Vec<UserDataVolume>,
+    /// The sources that the installer has read (`paths::CARRIED_SOURCES`).
+    pub carried: Option<SecretBytes>,
     /// `/usr/lib/kubeboot/kubeboot.toml`
     pub baked: Option<SecretBytes>,
     /// The bodies of the remote files that were downloaded, by [`RemoteFile::request_id`].
@@ -56,17 +60,28 @@ pub struct RawSources {
 
 /// Parses and merges all sources. Never fails: the returned inputs contain the errors.
 pub fn parse_sources(sources: &RawSources) -> Inputs {
-    let mut fragments = Vec::new();
-    fragments.extend(sources.manual.as_ref().map(|bytes| parse_toml(Source::Manual, bytes)));
-    fragments.extend(credentials::parse_credentials(&sources.credentials));
-    fragments.push(command_line::parse_own_command_line(&sources.command_line));
-    fragments.extend(volume::parse_volumes(&sources.volumes));
-    fragments.extend(sources.baked.as_ref().map(|bytes| parse_toml(Source::Baked, bytes)));
-    fragments.iter_mut().for_each(|fragment| ignition::read_downloads(fragment, &sources.downloads));
+    let line = command_line::parse_own_command_line(&sources.command_line);
+    let mut fragments = parse_fragments(sources, line, &sources.downloads);
+    fragments.extend(sources.carried.as_ref().map(|json| carried::parse_carried_sources(json, &sources.downloads)));
     let mut inputs = Inputs::merge(fragments);
     inputs.problems.splice(0..0, sources.problems.iter().cloned());
     volume::explain_missing_user_data(&sources.volumes, &mut inputs);
     inputs
+}
+
+fn parse_fragments(
+    sources: &RawSources,
+    command_line: Fragment,
+    downloads: &BTreeMap<Vec<u8>, SecretBytes>,
+) -> Vec<Fragment> {
+    let mut fragments = Vec::new();
+    fragments.extend(sources.manual.as_ref().map(|bytes| manual::parse_manual_settings(bytes)));
+    fragments.extend(credentials::parse_credentials(&sources.credentials));
+    fragments.push(command_line);
+    fragments.extend(volume::parse_volumes(carried::select_new_volumes(sources)));
+    fragments.extend(sources.baked.as_ref().map(|bytes| parse_toml(Source::Baked, bytes)));
+    fragments.iter_mut().for_each(|fragment| ignition::read_downloads(fragment, downloads));
+    fragments
 }
 
 /// Parses a source that is TOML as a whole.

@@ -163,9 +163,9 @@ fn resembles_name(path: &str, plain_name: &str) -> bool {
 
 /// Parses all volumes. Two different network configurations are an error, because one of them would be ignored without
 /// notice.
-pub fn parse_volumes(volumes: &[UserDataVolume]) -> Vec<Fragment> {
+pub fn parse_volumes<'a>(volumes: impl IntoIterator<Item = &'a UserDataVolume>) -> Vec<Fragment> {
     let mut all: Vec<Fragment> = Vec::new();
-    for mut fragment in volumes.iter().flat_map(UserDataVolume::parse) {
+    for mut fragment in volumes.into_iter().flat_map(UserDataVolume::parse) {
         let problems: Vec<SettingError> =
             all.iter().filter_map(|first| find_network_conflict(first, &fragment)).collect();
         fragment.problems.extend(problems);

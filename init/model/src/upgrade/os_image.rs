@@ -17,6 +17,9 @@ pub struct RunningOsImage {
     pub info: OsImageInfo,
     /// Whether systemd-boot has started it. A kernel that a hypervisor or PXE loads is not replaced by an upgrade.
     pub has_boot_loader: bool,
+    /// Whether an image of another signer would not start: Secure Boot is on, or `/var` is encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_same_signer: bool,
 }
 
 impl RunningOsImage {

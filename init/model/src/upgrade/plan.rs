@@ -189,6 +189,7 @@ mod tests {
             os_image: RunningOsImage {
                 info: OsImageInfo { version: 1, ..OsImageInfo::default() },
                 has_boot_loader: true,
+                needs_same_signer: false,
             },
             cluster_upgrade: None,
             newer_cluster_state: None,
@@ -221,7 +222,7 @@ mod tests {
     #[test]
     fn each_rule_refuses_and_force_waives_only_five() {
         use SlotEvent::{Request, RollBack, Start};
-        let cases: [(&str, bool, Change); 22] = [
+        let cases: [(&str, bool, Change); 23] = [
             ("expiry", false, |_, facts| facts.staging.now = facts.staging.now.plus_days(366)),
             ("os-level", false, |_, facts| facts.staging.os_level = 3),
             ("upgradable-from", false, |release, _| release.manifest.upgradable_from = release.manifest.version),
@@ -243,6 +244,10 @@ mod tests {
             }),
             ("debug-image", true, |release, _| make_os_image(release).shell = true),
             ("os-platform", false, |release, _| make_os_image(release).platform = "metal".into()),
+            ("os-signer", false, |release, facts| {
+                make_os_image(release);
+                (facts.os_image.info.signer, facts.os_image.needs_same_signer) = (Some("aa".into()), true);
+            }),
             ("os-keeps-release", false, |release, _| make_os_image(release).level = 9),
             ("os-keeps-release", false, |release, _| make_os_image(release).keys.clear()),
             ("boot-loader", false, |release, facts| {

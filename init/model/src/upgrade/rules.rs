@@ -131,6 +131,10 @@ pub(crate) fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage)
         let reason =
             format!("the image is for {}. Fix: use one that was built with --platform {platform}", image.platform);
         Some(refuse("os-platform", reason))
+    } else if running.needs_same_signer && running.info.signer.is_some() && image.signer != running.info.signer {
+        let reason = "the machine has Secure Boot or an encrypted /var, and the image lacks the signature for it. Fix: \
+                      build with the --secure-boot-key of the image that runs";
+        Some(refuse("os-signer", reason))
     } else if image.reuses_version_of(&running.info) {
         let reason = format!("the machine has another image as os-{version}. Fix: build with a higher --os-version");
         Some(refuse("os-version", reason))

@@ -12,6 +12,7 @@ pub enum Inspection {
     Preflight { role: Option<Role>, json: bool },
     Plan { json: bool },
     Timeline { format: TimelineFormat },
+    RecoveryKey { json: bool },
 }
 
 /// What the command printed on the node, and its exit code.
@@ -28,12 +29,13 @@ impl Inspection {
             Self::Preflight { .. } => "preflight",
             Self::Plan { .. } => "plan",
             Self::Timeline { .. } => "timeline",
+            Self::RecoveryKey { .. } => "recovery-key",
         }
     }
 
     pub fn prints_json(self) -> bool {
         match self {
-            Self::Preflight { json, .. } | Self::Plan { json } => json,
+            Self::Preflight { json, .. } | Self::Plan { json } | Self::RecoveryKey { json } => json,
             Self::Timeline { format } => format == TimelineFormat::Json,
         }
     }
@@ -46,7 +48,7 @@ impl Inspection {
                 Role::ControlPlane => "--role=control-plane",
                 Role::Worker => "--role=worker",
             }),
-            Self::Plan { .. } => None,
+            Self::Plan { .. } | Self::RecoveryKey { .. } => None,
             Self::Timeline { format } => (format == TimelineFormat::Svg).then_some("--output=svg"),
         };
         [self.command_name()].into_iter().chain(option).chain(self.prints_json().then_some("--output=json")).collect()
@@ -57,6 +59,7 @@ impl Inspection {
             Self::Preflight { .. } => "The machine was not checked",
             Self::Plan { .. } => "The plan can't be shown",
             Self::Timeline { .. } => "The timeline of this boot can't be shown",
+            Self::RecoveryKey { .. } => "The recovery key can't be shown",
         }
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use model::console_text::ErrorReport;
+use model::facts::diagnosis::NetworkStep;
 use model::release::ReleaseVersion;
 use model::token::NodeRole;
 
@@ -209,6 +210,24 @@ impl JoinContext<'_> {
 /// Whether a round of attempts failed permanently, because retries can't help against one of the errors.
 pub fn is_final(errors: &[JoinAttemptError]) -> bool {
     errors.iter().any(|error| !error.is_temporary())
+}
+
+/// Returns the furthest step that any attempt of a round has reached.
+pub fn find_failed_step(errors: &[JoinAttemptError]) -> NetworkStep {
+    let is_about_time = |error: &JoinAttemptError| {
+        matches!(
+            error,
+            JoinAttemptError::HandshakeFailed {
+                error: HandshakeError::Rejected { rejection: Rejection::ClockSkew, .. },
+                ..
+            }
+        )
+    };
+    match errors {
+        _ if errors.iter().any(is_about_time) => NetworkStep::Time,
+        _ if errors.iter().all(|error| matches!(error, JoinAttemptError::NameNotResolved { .. })) => NetworkStep::Dns,
+        _ => NetworkStep::ControlPlane,
+    }
 }
 
 /// Builds the report of a round in which no server admitted the machine. It lists every reason, the most

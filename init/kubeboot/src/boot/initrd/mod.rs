@@ -7,6 +7,7 @@
 
 mod dhcp_identity;
 mod emergency;
+mod unlock;
 mod var;
 
 use std::io;
@@ -19,6 +20,7 @@ use model::settings::validate_inputs;
 use model::sources::{self, RawSources};
 use model::timeline::EventKind;
 use tracing::{error, warn};
+pub use unlock::TPM_POLICY;
 
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;

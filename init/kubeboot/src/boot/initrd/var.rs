@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use model::disk::encryption::MAPPING_NAME;
 use model::disk::{self, FsckOutcome, Partition, VAR_LABEL, VarError, ext4};
 
 use crate::boot::context::find_older_record;
+use crate::boot::initrd::unlock;
 use crate::machine::{disk as host_disk, mounts};
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, wait};
@@ -19,11 +21,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// [`VarError`]. Nothing is mounted then.
-pub(super) fn mount_var(initrd: &SystemRoot, real: &SystemRoot, note: impl FnMut(&str)) -> Result<(), VarError> {
+pub(super) fn mount_var(initrd: &SystemRoot, real: &SystemRoot, mut note: impl FnMut(&str)) -> Result<(), VarError> {
     if mounts::is_mount_point(&real.path("/var")) {
         return Ok(());
     }
-    mount_partition(initrd, real, &find_partition(initrd, real)?, note)
+    let mut partition = find_partition(initrd, real)?;
+    let device = locate_device(initrd, &partition);
+    if host_disk::is_encrypted(&device) {
+        unlock::unlock_var(initrd, &device.display().to_string(), &mut note)?;
+        partition.device = format!("mapper/{MAPPING_NAME}");
+        partition.bytes = host_disk::measure_device(&locate_device(initrd, &partition)).unwrap_or_default();
+    }
+    mount_partition(initrd, real, &partition, note)
 }
 
 fn mount_partition(
@@ -79,6 +88,11 @@ fn find_partition(initrd: &SystemRoot, real: &SystemRoot) -> Result<Partition, V
     let search = || {
         let disks = host_disk::find_disks_of_mount(initrd, &real.path("/"))
             .map_err(|error| VarError::UnreadableDisk(error.to_string()))?;
+        if let [disk] = &disks[..]
+            && let Some(other_partition) = host_disk::find_cloned_esp(initrd, disk)
+        {
+            return Err(VarError::Clone { disk: disk.device.clone(), other_partition });
+        }
         disk::find_var_partition(&disks).cloned()
     };
     let result = wait::wait_until("the partition for /var", PARTITION_TIMEOUT, POLL_INTERVAL, || match search() {

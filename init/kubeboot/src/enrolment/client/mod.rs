@@ -9,6 +9,7 @@ use model::certificates::profile::build_node_specs;
 use model::certificates::statement::NodeStatement;
 use model::certificates::{Sign as _, UnixSeconds};
 use model::console_text::{self, ErrorReport};
+use model::facts::diagnosis::NetworkStep;
 use model::hex::decode_hex;
 use model::paths;
 use model::plan::record::{ApiEndpoints, NodeIdentity};
@@ -133,7 +134,7 @@ impl EnrolmentClient {
     pub fn enrol(
         self,
         is_outdated: impl Fn() -> bool,
-        mut on_wait: impl FnMut(&ErrorReport),
+        mut on_wait: impl FnMut(&ErrorReport, NetworkStep),
     ) -> Result<EnrolmentResult, ErrorReport> {
         let mut backoff = wait::Backoff::new(self.retry_pauses.0, self.retry_pauses.1);
         let mut reported: Vec<String> = Vec::new();
@@ -150,7 +151,7 @@ impl EnrolmentClient {
             if !reported.iter().any(|known| console_text::equal_except_numbers(known, &line)) {
                 reported.truncate(MAX_REPORTED_REASONS - 1);
                 reported.insert(0, line);
-                on_wait(&report);
+                on_wait(&report, join_attempt::find_failed_step(&errors));
             }
             backoff.pause();
             if is_outdated() {

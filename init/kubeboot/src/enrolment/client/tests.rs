@@ -94,7 +94,7 @@ fn machine_joins_by_token_and_rejoins_by_node_key() {
     let (_folder, root) = create_machine();
     let (host, server) = start_server(&[ServerBehavior::Serves, ServerBehavior::Serves]);
     let granted = create_client(&root, Credential::Token(create_token()), vec![find_closed_port(), host.clone()])
-        .enrol(|| false, |report| panic!("{report:?}"));
+        .enrol(|| false, |report, _| panic!("{report:?}"));
     let granted = granted.unwrap_or_else(|report| panic!("{report:?}"));
     for (certificate, key) in granted.enrolled.grant.certificates.iter().zip(&granted.private_keys) {
         let certified = verification::parse_certificate(certificate.as_bytes()).unwrap().public_key;
@@ -123,7 +123,7 @@ fn temporary_errors_are_retried_and_reported_once() {
     ]);
     let mut reported = Vec::new();
     let granted = create_client(&root, Credential::Token(create_token()), vec![host])
-        .enrol(|| false, |report| reported.push(report.to_line()));
+        .enrol(|| false, |report, _| reported.push(report.to_line()));
     assert!(granted.is_ok());
     assert_eq!(reported.len(), 1, "{reported:?}");
     assert!(reported[0].contains("no control plane answers at 127.0.0.1"), "{reported:?}");
@@ -136,7 +136,7 @@ fn permanent_rejection_ends_the_retries() {
     let (host, server) = start_server(&[ServerBehavior::Serves]);
     let other_token = JoinToken::new(NodeRole::Worker, [1; SECRET_LENGTH], &World::new().cluster.identity_key);
     let rejection = create_client(&root, Credential::Token(other_token), vec![find_closed_port(), host])
-        .enrol(|| false, |report| panic!("{report:?}"));
+        .enrol(|| false, |report, _| panic!("{report:?}"));
     let text = rejection.err().unwrap().render(ColorMode::Plain);
     let line = text.lines().nth(1).unwrap();
     assert_eq!(
@@ -169,7 +169,7 @@ fn machine_without_servers_joins_by_discovery() {
     let discover = fake_discovery(vec![vec![], vec![(1, host)]]);
     let mut reported = Vec::new();
     let client = EnrolmentClient { discover, ..create_client(&root, Credential::Token(create_token()), Vec::new()) };
-    assert!(client.enrol(|| false, |report| reported.push(report.to_line())).is_ok());
+    assert!(client.enrol(|| false, |report, _| reported.push(report.to_line())).is_ok());
     assert!(matches!(&reported[..], [report] if report.contains("local network of 192.0.2.21")), "{reported:?}");
     assert_eq!(server.join().unwrap().len(), 1);
 }
@@ -179,7 +179,7 @@ fn machine_that_discovers_two_clusters_joins_neither() {
     let (_folder, root) = create_machine();
     let discover = fake_discovery(vec![vec![(1, find_closed_port()), (2, find_closed_port())]]);
     let client = EnrolmentClient { discover, ..create_client(&root, Credential::Token(create_token()), Vec::new()) };
-    let rejection = client.enrol(|| false, |report| panic!("{report:?}")).err().unwrap().render(ColorMode::Plain);
+    let rejection = client.enrol(|| false, |report, _| panic!("{report:?}")).err().unwrap().render(ColorMode::Plain);
     assert!(rejection.contains(&"01".repeat(16)) && rejection.contains(&"02".repeat(16)), "{rejection}");
 }
 

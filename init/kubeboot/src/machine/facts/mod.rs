@@ -75,6 +75,14 @@ fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Ad
     }
 }
 
+/// Reads the interfaces, addresses and routes.
+///
+/// # Errors
+/// Why they can't be read.
+pub fn read_network(root: &SystemRoot) -> Result<Network, String> {
+    network::gather_network(root, network::list_ipv4_addresses())
+}
+
 /// Waits until this machine has the address that its node will use, and no reason is left to wait longer. It
 /// checks every `pause`, for at most `limit`, and updates the network in `facts`: at boot, the other facts are
 /// known long before DHCP has answered.
@@ -89,8 +97,7 @@ pub fn await_address(
     limit: Duration,
     pause: Duration,
 ) -> Result<NodeAddress, TimeoutError> {
-    let read_network = || network::gather_network(root, network::list_ipv4_addresses()).into();
-    let result = await_address_with(facts, settings, limit, pause, read_network);
+    let result = await_address_with(facts, settings, limit, pause, || read_network(root).into());
     // The DHCP answer with the address also contains the name servers.
     facts.name_servers = list_name_servers(root);
     // systemd-networkd may not set the kernel's host name: that needs polkit, which the image lacks.
@@ -234,7 +241,8 @@ fn detect_container(root: &SystemRoot) -> Option<String> {
     }
 }
 
-fn list_name_servers(root: &SystemRoot) -> Fact<Vec<std::net::IpAddr>> {
+/// Lists the name servers behind a local stub resolver.
+pub fn list_name_servers(root: &SystemRoot) -> Fact<Vec<std::net::IpAddr>> {
     const UPSTREAM_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
     let servers = read_optional_text(root, "/etc/resolv.conf").map(|text| procfs::parse_name_servers(&text));
     match servers {

@@ -9,6 +9,7 @@ const SCHEDULER: &str = "kube-scheduler";
 const PROXY_READERS: Effect = Effect::Restart(&["containerd", AGENT, API_SERVER]);
 const IDENTITY: Effect = Effect::Never("the cluster knows the machine by it");
 const FIRST_BOOT: Effect = Effect::Never("only a first boot uses it");
+const INSTALLER: Effect = Effect::Never("only the installer uses it");
 const SPLITS_NETWORK: Effect = Effect::Never("a change node by node would split the network");
 
 /// Every setting, in the order of `docs/settings.md`.
@@ -546,6 +547,67 @@ pub const KEYS: &[SettingKey] = &[
         doc: "A [second disk](addons.md#a-second-disk) for the node's new volumes. An empty one is formatted. One with \
               a partition table or a file system that kubeboot did not make is left alone.",
         example: "/dev/vdb",
+    },
+    SettingKey {
+        name: "storage.container-disk",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: Effect::Reboot,
+        expected: "the path of a disk, such as /dev/disk/by-id/nvme-Samsung_SSD_S4EWNX0N, or none",
+        default: "none",
+        doc: "A [further disk](bare-metal.md#further-disks) for images and containers, in place of `/var`. An empty one is \
+              formatted, and one with other data is left alone.",
+        example: "/dev/vdc",
+    },
+    SettingKey {
+        name: "install.disk",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: INSTALLER,
+        expected: "a path, serial:TEXT, model:TEXT, size:480G, size:<1T or auto; commas join conditions",
+        default: "none: the installer asks on the console",
+        doc: "The disk to which [the installer](bare-metal.md#choosing-the-disk) writes. Exactly one must fit.",
+        example: "serial:S3Z9NB0K",
+    },
+    SettingKey {
+        name: "install.erase",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: INSTALLER,
+        expected: "true or false",
+        default: "false",
+        doc: "Whether the installer destroys another system's data on the disk that `install.disk` chooses.",
+        example: "true",
+    },
+    SettingKey {
+        name: "install.reinstall",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: INSTALLER,
+        expected: "a word that is new for each reinstallation, such as a date",
+        default: "none: an installed system is started",
+        doc: "[Installs again](bare-metal.md#reinstalling), once for each value.",
+        example: "2027-01-15",
+    },
+    SettingKey {
+        name: "install.keep-var",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: INSTALLER,
+        expected: "true or false",
+        default: "true",
+        doc: "Whether `install.reinstall` keeps `/var`, and so the node with its settings and data.",
+        example: "false",
+    },
+    SettingKey {
+        name: "install.encrypt",
+        value_type: ValueType::Text,
+        scope: Scope::Node,
+        effect: INSTALLER,
+        expected: "true or false",
+        default: "false",
+        doc: "Whether the installer [encrypts a new `/var`](secure-boot.md#an-encrypted-var), with a key in the TPM.",
+        example: "true",
     },
     SettingKey {
         name: "manifests",

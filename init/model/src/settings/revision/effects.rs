@@ -38,6 +38,10 @@ pub fn hold_back_for_boot(wanted: &mut Settings, running: &Settings) -> Vec<Stri
     {
         pending.push("storage.disk".to_owned());
     }
+    let container_disk = &running.addon_values.container_disk;
+    if std::mem::replace(&mut wanted.addon_values.container_disk, container_disk.clone()) != *container_disk {
+        pending.push("storage.container-disk".to_owned());
+    }
     let is_static = |field| {
         running.programs.kubelet.get(field).and_then(Value::as_str).is_some_and(|it| it.eq_ignore_ascii_case("static"))
     };

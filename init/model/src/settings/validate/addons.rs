@@ -30,10 +30,12 @@ impl Validator {
                 && path.bytes().all(|it| it.is_ascii_graphic())
         };
         let disk = self.parse_text("storage.disk", |text| text == NO_ADDRESS || is_device(text));
+        let container_disk = self.parse_text("storage.container-disk", |text| text == NO_ADDRESS || is_device(text));
         AddOnSettings {
             pool,
             max_percent: self.parse_value("storage.max-percent", |percent| *percent <= 85),
             disk: disk.filter(|text| text != NO_ADDRESS),
+            container_disk: container_disk.filter(|text| text != NO_ADDRESS),
         }
     }
 

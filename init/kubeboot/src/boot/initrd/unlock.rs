@@ -1,0 +1,110 @@
+//! Opens an encrypted `/var`: by the TPM, or else by the recovery key that a person types.
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use model::disk::VarError;
+use model::disk::encryption::{MAPPING_NAME, normalize_recovery_key, report_locked_var};
+use zeroize::Zeroizing;
+
+use crate::machine::console::Console;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::sys::{files, process, wait};
+
+/// The options of systemd-repart and systemd-cryptenroll for the key in the TPM. It opens for every kernel image whose
+/// measurement in PCR 11 is signed. No other PCR counts, so that an update of the firmware locks nobody out.
+pub const TPM_POLICY: [&str; 3] = ["--tpm2-device=auto", "--tpm2-pcrs=", "--tpm2-public-key-pcrs=11"];
+
+/// systemd-stub has put these two sections of the kernel image into the initrd.
+const SIGNATURE: &str = "/.extra/tpm2-pcr-signature.json";
+const PUBLIC_KEY: &str = "/.extra/tpm2-pcr-public-key.pem";
+/// The typed key, while programs read it.
+const KEY_FILE: &str = "/run/kubeboot-recovery-key";
+const TOOL_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long the TPM may take to appear or to end its self-test.
+const TPM_TIMEOUT: Duration = Duration::from_secs(20);
+/// A serial line can produce endless noise.
+const MAX_LINES: usize = 1000;
+
+/// Returns when the device is open. Without a TPM that opens it, that needs a person.
+///
+/// # Errors
+/// No console is left to ask on.
+pub(super) fn unlock_var(initrd: &SystemRoot, device: &str, mut note: impl FnMut(&str)) -> Result<(), VarError> {
+    // udev does not load this in the initrd, and a device keeps the cipher with which it was opened. It fails on a
+    // processor without AES instructions.
+    let _ = run("modprobe", &["aesni_intel"]);
+    let Err(error) = unlock_by_tpm(initrd, device) else { return Ok(()) };
+    let reason = error.to_string();
+    Console::open(initrd).print(|colors| report_locked_var(device, &reason).render(colors));
+    for key in ask_on_each_console(initrd) {
+        let written = files::write_volatile(&initrd.path(KEY_FILE), key.as_bytes(), 0o600).map_err(HostError::from);
+        let opened = written.and_then(|()| attach(device, KEY_FILE, "luks"));
+        match &opened {
+            Ok(()) => note(&enrol_tpm(device).map_or_else(
+                |error| format!("/var is open, but the next boot asks again: {error}"),
+                |()| "/var is open, and this machine's TPM opens it from now on".to_owned(),
+            )),
+            Err(error) => note(&format!("this key does not open {device}: {error}")),
+        }
+        let _ = files::remove_file(&initrd.path(KEY_FILE));
+        if opened.is_ok() {
+            // The threads that still ask end with this process, and can't do that themselves.
+            Console::open(initrd).enable_echo();
+            return Ok(());
+        }
+    }
+    Err(VarError::Locked { device: device.to_owned(), reason })
+}
+
+fn run(program: &str, arguments: &[&str]) -> Result<(), HostError> {
+    Ok(process::run_program(program, arguments, TOOL_TIMEOUT).map(drop)?)
+}
+
+fn attach(device: &str, key_file: &str, options: &str) -> Result<(), HostError> {
+    run("systemd-cryptsetup", &["attach", MAPPING_NAME, device, key_file, &format!("{options},headless=true,discard")])
+}
+
+fn unlock_by_tpm(initrd: &SystemRoot, device: &str) -> Result<(), HostError> {
+    if !files::exists(&initrd.path(SIGNATURE)) {
+        return Err(HostError::unexpected("this kernel image has no signed policy"));
+    }
+    let has_tpm = || files::exists(&initrd.path("/dev/tpmrm0")).then_some(()).ok_or("the machine has none".to_owned());
+    wait::wait_until("a TPM 2.0", TPM_TIMEOUT, Duration::from_millis(100), has_tpm)?;
+    // The signature is for the kernel image and this word.
+    run("/usr/lib/systemd/systemd-pcrextend", &["enter-initrd"])?;
+    let options = format!("luks,tpm2-device=auto,tpm2-signature={SIGNATURE}");
+    let open = || attach(device, "-", &options).map_err(|error| error.to_string());
+    wait::wait_until("the TPM", TPM_TIMEOUT, TPM_TIMEOUT / 4, open).map_err(|it| HostError::unexpected(it.last_seen))
+}
+
+/// Replaces the key of the earlier TPM. That is wiped first, because systemd-cryptenroll adds no second key with the same
+/// policy.
+fn enrol_tpm(device: &str) -> Result<(), HostError> {
+    if !["/dev/tpmrm0", PUBLIC_KEY].iter().all(|path| files::exists(std::path::Path::new(path))) {
+        return Err(HostError::unexpected("the machine has no TPM 2.0, or the kernel image no signed policy"));
+    }
+    run("systemd-cryptenroll", &["--wipe-slot=tpm2", device])?;
+    let [key, public_key] = [format!("--unlock-key-file={KEY_FILE}"), format!("--tpm2-public-key={PUBLIC_KEY}")];
+    run("systemd-cryptenroll", &[&TPM_POLICY[..], &[&key, &public_key, device]].concat())
+}
+
+/// Returns the keys that people type, until no console is left.
+fn ask_on_each_console(initrd: &SystemRoot) -> mpsc::Receiver<Zeroizing<String>> {
+    let (sender, receiver) = mpsc::channel();
+    for mut console in Console::open_each(initrd) {
+        let sender = sender.clone();
+        // A console without a thread is one less to ask on.
+        let _ = std::thread::Builder::new().spawn(move || {
+            for _ in 0..MAX_LINES {
+                let Ok(line) = console.ask_secret("Recovery key, which is not shown: ") else { return };
+                match line.and_then(|line| normalize_recovery_key(&line)) {
+                    Some(key) => _ = sender.send(key),
+                    None => console.print(|_| "A recovery key has 64 letters, in groups of 8.".to_owned()),
+                }
+            }
+        });
+    }
+    receiver
+}

@@ -1,0 +1,203 @@
+//! Writes the system to a disk, with systemd-repart and bootctl.
+//!
+//! The order makes every power cut harmless. systemd-repart fills the partitions, `/var` with the settings, before it
+//! writes their table. The boot loader comes last, when all else has been read back. Without it, the firmware goes on to
+//! the installer, which finds a disk that is empty or unfinished.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use model::console_text::{self, ErrorReport};
+use model::disk::encryption::format_recovery_key;
+use model::disk::{ESP_LABEL, VAR_LABEL};
+use model::install::payload::{BOOT_LOADER_PATH, DEFINITIONS_PATH, ESP_FOLDER, PCR_KEY_PATH, PayloadFile};
+use model::install::{DiskPartition, InstallDisk, InstallTarget, list_tags};
+use model::paths;
+use model::timeline::StepOutcome;
+
+use crate::installer::disks::{self, BOOT_LOADER, MountedEsp, TAG_FILE, TOOL_TIMEOUT};
+use crate::installer::payload::{Payload, verify_copy};
+use crate::installer::{InstallerInput, firmware};
+use crate::machine::console::Console;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files::flush::{flush_file, flush_file_system};
+use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files, linux_only, process, random, wait};
+
+/// The files of a new `/var` are below this folder, and what systemd-repart gets beside the image's definitions.
+const STAGING: &str = "/run/kubeboot/installer";
+/// A BMC's virtual drive may deliver less than 1 MB/s.
+const REPART_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+const SUMMARY: &str = "The installation has failed";
+
+/// Reports an error from before the first write.
+pub(super) fn report_unchanged(error: HostError) -> ErrorReport {
+    ErrorReport {
+        summary: SUMMARY.to_owned(),
+        reasons: vec![error.to_string()],
+        state: "Nothing was changed on any disk.".to_owned(),
+        fix: vec!["remove the cause, and restart the machine. Write a stick byte for byte, as dd does.".to_owned()],
+    }
+}
+
+/// Installs, and returns the disk as it is then.
+pub(super) fn write_system(
+    root: &SystemRoot,
+    console: &mut Console,
+    target: InstallTarget<'_>,
+    input: &InstallerInput,
+) -> Result<InstallDisk, ErrorReport> {
+    let kept = target.disk.find_partition(VAR_LABEL).filter(|_| target.keeps_var);
+    kept.map(|var| check_kept_var(root, &var.path)).transpose()?;
+    let keeps_var = kept.is_some();
+    let encrypts = input.settings.install.encrypt == Some(true) && !keeps_var;
+    encrypts.then(|| check_encryption(root)).transpose()?;
+    let payload = Payload::open(root).map_err(report_unchanged)?;
+    let options = stage_var(root, input, encrypts).context(STAGING).map_err(report_unchanged)?;
+    let mut last = clock::monotonic();
+    let mut report_step = |step: &str| {
+        let took = clock::monotonic().saturating_sub(last);
+        console.print(|colors| console_text::format_step(StepOutcome::Done, step, took, colors));
+        last += took;
+    };
+    let mut write = || -> Result<InstallDisk, HostError> {
+        let disk = create_partitions(target, &options)?;
+        report_step("write the partitions");
+        payload.manifest.partitions.iter().try_for_each(|file| finish_partition(&payload, &disk, file))?;
+        report_step("verify the root file system");
+        let tags = list_tags(target.disk, &input.settings.install).join("\n");
+        fill_esp(root, &payload, &find_partition(&disk, ESP_LABEL)?.path, &tags)?;
+        report_step("write and verify kernel and boot loader");
+        Ok(disk)
+    };
+    write().map_err(|error| ErrorReport {
+        summary: SUMMARY.to_owned(),
+        reasons: vec![format!("{}: {error}", target.disk.path)],
+        state: format!("The disk may have no system now.{}", if keeps_var { " Its /var is unchanged." } else { "" }),
+        fix: vec!["replace the disk or write the medium again, and restart the machine.".to_owned()],
+    })
+}
+
+/// An image without a signed policy would replace the only ones that open an encrypted `/var`.
+fn check_kept_var(root: &SystemRoot, device: &str) -> Result<(), ErrorReport> {
+    if files::exists(&root.path(PCR_KEY_PATH)) || !crate::machine::disk::is_encrypted(Path::new(device)) {
+        return Ok(());
+    }
+    let report =
+        report_unchanged(HostError::unexpected(format!("{device} is encrypted, and this image is not signed")));
+    Err(ErrorReport { fix: vec!["build it with the --secure-boot-key of the installed one.".to_owned()], ..report })
+}
+
+fn check_encryption(root: &SystemRoot) -> Result<(), ErrorReport> {
+    let (reason, fix) = if !files::exists(&root.path(PCR_KEY_PATH)) {
+        ("this image has no signed policy for the TPM", "build it with --secure-boot-key")
+    } else if !files::exists(&root.path("/dev/tpmrm0")) {
+        ("this machine has no TPM 2.0", "switch it on in the firmware's setup")
+    } else {
+        return Ok(());
+    };
+    let report = report_unchanged(HostError::unexpected(format!("install.encrypt is true, but {reason}")));
+    Err(ErrorReport { fix: vec![format!("{fix}, or remove install.encrypt.")], ..report })
+}
+
+/// Prepares what a new `/var` gets, and returns the options for systemd-repart.
+fn stage_var(root: &SystemRoot, input: &InstallerInput, encrypts: bool) -> io::Result<Vec<String>> {
+    let staged = SystemRoot::at(root.path(STAGING));
+    files::directory_removal::remove_tree(&staged.path("/"))?;
+    for folder in ["/", "/var", "/var/lib", "/repart.d", "/repart.d/30-var.conf.d"] {
+        files::create_directory(&staged.path(folder), 0o755)?;
+    }
+    files::create_directory(&staged.path(paths::INSTALLER_STATE), 0o700)?;
+    files::write_volatile(&staged.path(paths::CARRIED_SOURCES), &input.carried, 0o600)?;
+    let mut definition = format!("[Partition]\nCopyFiles={STAGING}/var:/\n");
+    let mut options =
+        [DEFINITIONS_PATH, &format!("{STAGING}/repart.d")].map(|it| format!("--definitions={it}")).to_vec();
+    if encrypts {
+        let key = format_recovery_key(&zeroize::Zeroizing::new(random::generate_bytes()));
+        files::write_volatile(&staged.path(paths::RECOVERY_KEY), key.as_bytes(), 0o600)?;
+        definition += "Encrypt=key-file+tpm2\n";
+        options.extend([
+            format!("--key-file={STAGING}{}", paths::RECOVERY_KEY),
+            format!("--tpm2-public-key={PCR_KEY_PATH}"),
+        ]);
+        options.extend(crate::boot::initrd::TPM_POLICY.map(str::to_owned));
+    }
+    files::write_volatile(&staged.path("/repart.d/30-var.conf.d/installer.conf"), definition.as_bytes(), 0o644)?;
+    Ok(options)
+}
+
+fn create_partitions(target: InstallTarget<'_>, options: &[String]) -> Result<InstallDisk, HostError> {
+    let path = target.disk.path.as_str();
+    let old = target.disk.partitions.iter().filter(|partition| target.keeps_var && partition.is_of_os_image());
+    let numbers: Vec<String> = old.map(|partition| partition.number.to_string()).collect();
+    // Without a number, sfdisk would delete all partitions.
+    if !numbers.is_empty() {
+        let arguments = ["--quiet", "--lock", "--delete", path].into_iter().chain(numbers.iter().map(String::as_str));
+        process::run_program("sfdisk", &arguments.collect::<Vec<_>>(), TOOL_TIMEOUT)?;
+    }
+    let empty = if target.keeps_var { "--empty=refuse" } else { "--empty=force" };
+    // The seed gives each installation's ESP its own UUID, by which the initrd knows its disk. Some disks take many
+    // minutes for a discard.
+    let fixed = [path, empty, "--dry-run=no", "--root=/", "--seed=random", "--discard=no", "--pretty=no"];
+    let arguments: Vec<&str> = fixed.into_iter().chain(options.iter().map(String::as_str)).collect();
+    process::run_program("systemd-repart", &arguments, REPART_TIMEOUT)?;
+    let old_esp = target.disk.find_partition(ESP_LABEL).map(|esp| &esp.uuid);
+    let is_new = |disk: &InstallDisk| {
+        disk.path == path && disk.find_partition(ESP_LABEL).is_some_and(|esp| Some(&esp.uuid) != old_esp)
+    };
+    let find_disk = || {
+        process::run_program("udevadm", &["settle"], TOOL_TIMEOUT).map_err(|error| error.to_string())?;
+        let disks = disks::list_disks().map_err(|error| error.to_string())?;
+        disks.into_iter().find(is_new).ok_or_else(|| "Linux still shows the old ones".to_owned())
+    };
+    Ok(wait::wait_until("the new partitions", TOOL_TIMEOUT, Duration::from_millis(200), find_disk)?)
+}
+
+fn find_partition<'a>(disk: &'a InstallDisk, label: &str) -> Result<&'a DiskPartition, HostError> {
+    disk.find_partition(label).ok_or_else(|| HostError::unexpected(format!("it has no partition {label}")))
+}
+
+/// Zeroes the rest of a partition, which dm-verity covers too, and reads all of it back.
+fn finish_partition(payload: &Payload, disk: &InstallDisk, file: &PayloadFile) -> Result<(), HostError> {
+    let path = &find_partition(disk, &file.name)?.path;
+    let zero_rest = || {
+        let mut partition = File::options().write(true).open(path)?;
+        let rest = io::Seek::seek(&mut partition, io::SeekFrom::End(0))?.saturating_sub(file.length);
+        if rest > 0 {
+            linux_only!({
+                Ok(rustix::fs::fallocate(&partition, rustix::fs::FallocateFlags::ZERO_RANGE, file.length, rest)?)
+            })?;
+        }
+        flush_file(&partition)
+    };
+    zero_rest().context(format!("can't write {path}"))?;
+    verify_copy(file, &payload.folder.join(&file.name), Path::new(path))
+}
+
+fn fill_esp(root: &SystemRoot, payload: &Payload, device: &str, tags: &str) -> Result<(), HostError> {
+    let (esp, sources) = (MountedEsp::mount(root, device, true)?, payload.folder.join(ESP_FOLDER));
+    let flush = || File::open(&esp.0).and_then(|folder| flush_file_system(&folder)).context("can't flush the ESP");
+    for PayloadFile { name, .. } in &payload.manifest.esp_files {
+        let copy = esp.0.join(name);
+        fs::create_dir_all(copy.parent().unwrap_or(&esp.0))
+            .and_then(|()| io::copy(&mut File::open(sources.join(name))?, &mut File::create(&copy)?))
+            .context(format!("can't copy {name}"))?;
+    }
+    fs::write(esp.0.join(TAG_FILE), tags).context(TAG_FILE)?;
+    flush()?;
+    for file in &payload.manifest.esp_files {
+        verify_copy(file, &sources.join(&file.name), &esp.0.join(&file.name))?;
+    }
+    let own =
+        [format!("--esp-path={}", esp.0.display()), format!("--efi-boot-option-description={}", firmware::OPTION_NAME)];
+    // With a seed, systemd-boot would write to the ESP at each boot, and that has no journal.
+    let fixed = ["install", "--graceful", "--random-seed=no", "--make-entry-directory=no", "--entry-token=os-id"];
+    let arguments: Vec<&str> = fixed.into_iter().chain(own.iter().map(String::as_str)).collect();
+    process::run_program("bootctl", &arguments, TOOL_TIMEOUT)?;
+    flush()?;
+    let (source, loader) = (root.path(BOOT_LOADER_PATH), esp.0.join(BOOT_LOADER));
+    let verified = PayloadFile::describe(BOOT_LOADER, &fs::read(&source)?);
+    verify_copy(&verified, &source, &loader).inspect_err(|_| _ = files::remove_file(&loader))
+}

@@ -1,0 +1,63 @@
+//! An encrypted `/var`: LUKS2, with one key in the TPM and a recovery key for the admins.
+
+use zeroize::Zeroizing;
+
+use crate::console_text::ErrorReport;
+
+/// The name of the opened device below `/dev/mapper`.
+pub const MAPPING_NAME: &str = "kubeboot-var";
+/// The first bytes of an encrypted partition.
+pub const LUKS_MAGIC: [u8; 6] = *b"LUKS\xba\xbe";
+/// These letters have the same keys on most keyboard layouts. systemd writes its recovery keys with them too.
+const MODHEX: &[u8; 16] = b"cbdefghijklnrtuv";
+const KEY_LETTERS: usize = 64;
+
+/// Formats random bytes as eight groups of eight letters.
+pub fn format_recovery_key(bytes: &[u8; KEY_LETTERS / 2]) -> Zeroizing<String> {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    group_letters(digits.map(|digit| char::from(MODHEX[usize::from(digit)])))
+}
+
+/// Returns a typed key in the form in which it was enrolled, or none if it can't be one.
+pub fn normalize_recovery_key(typed: &str) -> Option<Zeroizing<String>> {
+    let letters = typed.chars().filter(|c| !matches!(c, '-' | ' ')).map(|c| c.to_ascii_lowercase());
+    let is_valid = letters.clone().count() == KEY_LETTERS
+        && letters.clone().all(|c| u8::try_from(c).is_ok_and(|byte| MODHEX.contains(&byte)));
+    is_valid.then(|| group_letters(letters))
+}
+
+fn group_letters(letters: impl Iterator<Item = char>) -> Zeroizing<String> {
+    let mut key = Zeroizing::new(String::with_capacity(2 * KEY_LETTERS));
+    for (index, letter) in letters.enumerate() {
+        key.extend((index > 0 && index % 8 == 0).then_some('-').into_iter().chain([letter]));
+    }
+    key
+}
+
+/// Reports that the TPM has not opened `device`.
+pub fn report_locked_var(device: &str, reason: &str) -> ErrorReport {
+    ErrorReport {
+        summary: "This machine's state (/var) is locked".to_owned(),
+        reasons: vec![format!("{device} is encrypted, and no TPM opens it: {reason}")],
+        state: "The data is unchanged.".to_owned(),
+        fix: vec![
+            "start the disk in its own machine, with the TPM on, and from an image that has the same signer,"
+                .to_owned(),
+            "or type the key that kubeboot recovery-key has shown. This machine's TPM then opens it in future."
+                .to_owned(),
+        ],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovery_key_may_be_typed_without_hyphens_and_in_capitals() {
+        let key = format_recovery_key(&std::array::from_fn(|index| (index * 17) as u8));
+        assert!(key.starts_with("ccbbddee-ffgghhii-") && key.len() == 71, "{}", *key);
+        assert_eq!(normalize_recovery_key(&key.replace('-', "").to_uppercase()), Some(key.clone()));
+        assert_eq!([&key[1..], &key.replacen('c', "a", 1), ""].map(normalize_recovery_key), [None, None, None]);
+    }
+}

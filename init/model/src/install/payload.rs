@@ -1,0 +1,44 @@
+//! What an installer writes. The builder puts this list into the installer's initrd, which Secure Boot covers.
+
+use serde::{Deserialize, Serialize};
+
+use crate::release::manifest::Digest;
+
+/// The start of the label of an installer's ISO 9660 file system.
+pub const VOLUME_LABEL_PREFIX: &str = "KUBEBOOT_OS_";
+/// The list, in JSON.
+pub const MANIFEST_PATH: &str = "/usr/lib/kubeboot/installer.json";
+/// The definitions for systemd-repart.
+pub const DEFINITIONS_PATH: &str = "/usr/lib/kubeboot/repart.d";
+/// The files. A network installer has them in its initrd; the others mount their medium here.
+pub const FOLDER: &str = "/payload";
+/// The folder in [`FOLDER`] with the files of the ESP.
+pub const ESP_FOLDER: &str = "esp";
+/// The boot loader, where bootctl(1) looks for it.
+pub const BOOT_LOADER_PATH: &str = "/usr/lib/systemd/boot/efi/systemd-bootx64.efi";
+/// The public key of the image's PCR policy. An unsigned image has none.
+pub const PCR_KEY_PATH: &str = "/usr/lib/kubeboot/tpm2-pcr-public-key.pem";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadManifest {
+    /// The label of the medium with [`FOLDER`].
+    pub volume_label: String,
+    /// Each file is named as its partition, which has zeros behind it.
+    pub partitions: Vec<PayloadFile>,
+    /// The files in [`ESP_FOLDER`], without the boot loader.
+    pub esp_files: Vec<PayloadFile>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PayloadFile {
+    pub name: String,
+    pub length: u64,
+    pub sha256: Digest,
+}
+
+impl PayloadFile {
+    pub fn describe(name: &str, contents: &[u8]) -> Self {
+        let sha256 = Digest(<sha2::Sha256 as sha2::Digest>::digest(contents).into());
+        PayloadFile { name: name.to_owned(), length: contents.len() as u64, sha256 }
+    }
+}

@@ -1,0 +1,98 @@
+//! The value of `install.disk`: conditions that a disk must meet, with commas between them.
+
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use crate::facts::matches_glob;
+use crate::install::InstallDisk;
+
+/// With more, a pattern could take very long to compare.
+const MAX_WILDCARDS: usize = 4;
+const MAX_LENGTH: usize = 255;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskRule(Vec<Condition>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Condition {
+    Any,
+    Path(String),
+    Serial(String),
+    Model(String),
+    Size(RangeInclusive<u64>),
+}
+
+impl FromStr for DiskRule {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        if text.len() > MAX_LENGTH || text.matches('*').count() > MAX_WILDCARDS || text.contains(char::is_control) {
+            return Err(());
+        }
+        text.split(',').map(|part| parse_condition(part.trim())).collect::<Option<_>>().map(DiskRule).ok_or(())
+    }
+}
+
+fn parse_condition(text: &str) -> Option<Condition> {
+    let find_value = |name: &str| {
+        let rest = text.strip_prefix(name).filter(|rest| rest.starts_with([':', '=', '<', '>']))?;
+        Some(rest.strip_prefix([':', '=']).unwrap_or(rest).trim()).filter(|value| !value.is_empty())
+    };
+    match text {
+        "auto" => Some(Condition::Any),
+        _ if text.starts_with("/dev/") => Some(Condition::Path(text.to_owned())),
+        _ => (find_value("serial").map(|serial| Condition::Serial(normalize(serial))))
+            .or_else(|| find_value("model").map(|model| Condition::Model(normalize(model))))
+            .or_else(|| parse_size_range(find_value("size")?).map(Condition::Size)),
+    }
+}
+
+/// Tools show blanks in a model's name as they are, or as underscores.
+fn normalize(text: &str) -> String {
+    text.trim().to_lowercase().replace('_', " ")
+}
+
+/// A size stands for all within one percent of it, because a disk of "480 GB" has 480,103,981,056 bytes.
+fn parse_size_range(text: &str) -> Option<RangeInclusive<u64>> {
+    let around = |text: &str| parse_size(text).map(|size| (size - size / 100, size.saturating_add(size / 100)));
+    let range = match text.split_once(['<', '>', '-']) {
+        None => around(text).map(|(low, high)| low..=high)?,
+        Some(("", size)) => match (text.starts_with('<'), size.strip_prefix('=')) {
+            _ if text.starts_with('-') => return None,
+            (true, Some(size)) => 0..=around(size)?.1,
+            (true, None) => 0..=around(size)?.0,
+            (false, Some(size)) => around(size)?.0..=u64::MAX,
+            (false, None) => around(size)?.1..=u64::MAX,
+        },
+        Some((low, high)) if text.contains('-') => around(low)?.0..=around(high)?.1,
+        Some(_) => return None,
+    };
+    (!range.is_empty()).then_some(range)
+}
+
+/// `G` and `T` are decimal, as on a disk's label.
+fn parse_size(text: &str) -> Option<u64> {
+    let (number, unit) = text.trim().split_at(text.trim().find(|c: char| c.is_ascii_alphabetic())?);
+    let unit: u64 = match unit.to_ascii_lowercase().as_str() {
+        "g" | "gb" => 1_000_000_000,
+        "t" | "tb" => 1_000_000_000_000,
+        "gi" | "gib" => 1 << 30,
+        "ti" | "tib" => 1 << 40,
+        _ => return None,
+    };
+    let number: f64 = number.trim().parse().ok().filter(|number| (0.0..1e6).contains(number))?;
+    Some((number * unit as f64) as u64)
+}
+
+impl DiskRule {
+    pub fn fits(&self, disk: &InstallDisk) -> bool {
+        let matches = |pattern: &str, text: &str| !text.is_empty() && matches_glob(pattern.as_bytes(), text.as_bytes());
+        self.0.iter().all(|condition| match condition {
+            Condition::Any => true,
+            Condition::Path(pattern) => disk.links.iter().chain([&disk.path]).any(|path| matches(pattern, path)),
+            Condition::Serial(pattern) => matches(pattern, &normalize(&disk.serial)),
+            Condition::Model(pattern) => matches(pattern, &normalize(&disk.model)),
+            Condition::Size(range) => range.contains(&disk.bytes),
+        })
+    }
+}

@@ -1,0 +1,27 @@
+//! Validates the settings of the installer.
+
+use crate::install::{DiskRule, InstallSettings};
+use crate::settings::syntax::is_label_value;
+use crate::settings::validate::Validator;
+
+impl Validator {
+    pub(super) fn parse_install(&mut self) -> InstallSettings {
+        InstallSettings {
+            disk: self.parse_text("install.disk", |rule| rule.parse::<DiskRule>().is_ok()),
+            erase: self.parse_switch("install.erase"),
+            reinstall: self.parse_text("install.reinstall", is_tag),
+            keep_var: self.parse_switch("install.keep-var"),
+            encrypt: self.parse_switch("install.encrypt"),
+        }
+    }
+
+    fn parse_switch(&mut self, key: &'static str) -> Option<bool> {
+        let choices = [("false", false), ("no", false), ("true", true), ("yes", true)];
+        self.single_text(key).map(|_| self.parse_choice(key, &choices))
+    }
+}
+
+/// Whoever writes `false` must not get a reinstallation.
+fn is_tag(text: &str) -> bool {
+    is_label_value(text) && !["false", "no", "off", "none", "never", "0"].contains(&text.to_ascii_lowercase().as_str())
+}
