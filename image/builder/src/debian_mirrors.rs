@@ -43,7 +43,7 @@ impl DebianMirrors {
     pub fn to_deb822(&self, suite: &str) -> String {
         let stanza = |url: &str, suites: &str| {
             format!(
-                "Types: deb\nURIs: {url}\nSuites: {suites}\nComponents: main\n\
+                "Types: deb\nURIs: {url}\nSuites: {suites}\nComponents: main non-free-firmware\n\
                  Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg\n"
             )
         };
@@ -80,13 +80,13 @@ mod tests {
         Types: deb
         URIs: http://a.example/debian
         Suites: trixie trixie-updates
-        Components: main
+        Components: main non-free-firmware
         Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg
 
         Types: deb
         URIs: http://a.example/security
         Suites: trixie-security
-        Components: main
+        Components: main non-free-firmware
         Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg
         ");
     }

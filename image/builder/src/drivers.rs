@@ -8,10 +8,13 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::command::capture_output;
+use crate::image::{ImageOptions, Platform};
 use crate::tools_tree::ToolsTree;
 
 /// A platform, the modules that lead to its disk and so belong in the initrd, and its other modules.
-const DRIVERS: &[(&str, &[&str], &[&str])] = &[
+type Drivers<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);
+
+const DRIVERS: &[Drivers<'static>] = &[
     (
         "Proxmox, libvirt, OpenStack, Hetzner and Oracle",
         &["virtio_pci", "virtio_blk", "virtio_scsi", "sym53c8xx", "ahci", "ata_piix", "sd_mod", "sr_mod"],
@@ -26,32 +29,55 @@ const DRIVERS: &[(&str, &[&str], &[&str])] = &[
     ("Azure", &["hv_storvsc", "pci_hyperv", "nvme"], &["mana", "mlx4_en", "mlx5_core", "udf"]),
 ];
 
-/// Checks the results in mkosi's output folder. `image/mkosi/mkosi.finalize` has written the two lists there.
-pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path) -> Result<()> {
+const METAL_DRIVERS: &[Drivers<'static>] = &[
+    (
+        "RAID controllers",
+        &["megaraid_sas", "mpt3sas", "mpi3mr", "smartpqi", "hpsa", "aacraid", "arcmsr", "mvsas", "vmd"],
+        &[],
+    ),
+    ("mini PCs", &["mmc_block", "sdhci_pci", "sdhci_acpi", "ufshcd_pci"], &["r8169", "igc", "e1000e", "r8152"]),
+    ("servers", &[], &["tg3", "bnx2", "bnx2x", "bnxt_en", "igb", "ixgbe", "i40e", "ice", "qede", "cxgb4"]),
+    ("bonds, VLANs and bridges", &[], &["bonding", "8021q", "bridge"]),
+    ("the installer", &["isofs", "usb_storage", "uas", "xhci_pci", "ehci_pci", "usbhid", "hid_generic", "loop"], &[]),
+    ("an encrypted /var", &["dm_crypt", "xts", "aesni_intel", "tpm_tis", "tpm_crb"], &[]),
+];
+
+/// The starts of paths below `/usr/lib/firmware` that the image for bare metal must have.
+const METAL_FIRMWARE: [&str; 9] =
+    ["intel-ucode/", "amd-ucode/", "bnx2/", "bnx2x/", "qed/", "rtl_nic/", "tigon/", "cxgb4/", "intel/ice/ddp/ice.pkg"];
+
+/// Checks the results in mkosi's output folder. `image/mkosi/mkosi.finalize` has written the lists there.
+pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path, options: &ImageOptions) -> Result<()> {
     let read = |name| fs::read_to_string(output.join(name)).with_context(|| format!("mkosi wrote no {name}"));
     let mut list = tools.command("sh");
     list.args(["-c", "zstdcat --force \"$0\" | cpio --list --quiet"])
         .arg(output.join("kubeboot.kernel-modules-initrd"));
     let initrd = capture_output(&mut list, "list the initrd's modules")?;
-    let missing = list_missing_drivers(&read("modules.builtin")?, &initrd, &read("modules.installed")?);
+    let is_metal = options.platform == Platform::Metal;
+    let requested: Vec<&str> = options.drivers.iter().map(String::as_str).collect();
+    let wanted = [DRIVERS, if is_metal { METAL_DRIVERS } else { &[] }, &[("--driver", &requested, &[])]].concat();
+    let mut missing = list_missing_drivers(&wanted, &read("modules.builtin")?, &initrd, &read("modules.installed")?);
+    let firmware = read("firmware.installed")?;
+    let lacking = METAL_FIRMWARE.iter().filter(|path| is_metal && !firmware.contains(&format!("/firmware/{path}")));
+    missing.extend(lacking.map(|path| format!("the firmware {path}")));
     ensure!(
         missing.is_empty(),
-        "The image lacks drivers: {}. Fix: correct KernelInitrdModules= or RemoveFiles= in image/mkosi",
+        "The image lacks drivers: {}. Fix: correct the name, or KernelInitrdModules= or RemoveFiles= in image/mkosi",
         missing.join("; ")
     );
     Ok(())
 }
 
 /// Each argument has the path of a module on each line.
-fn list_missing_drivers(built_in: &str, initrd: &str, root: &str) -> Vec<String> {
+fn list_missing_drivers(wanted: &[Drivers<'_>], built_in: &str, initrd: &str, root: &str) -> Vec<String> {
     let [initrd, root] = [initrd, root].map(|paths| -> BTreeSet<String> {
         let files = built_in.lines().chain(paths.lines()).filter_map(|path| path.rsplit('/').next());
         files.filter_map(|file| Some(file.split_once(".ko")?.0.replace('-', "_"))).collect()
     });
     let mut missing = Vec::new();
-    for (platform, early, later) in DRIVERS {
+    for (platform, early, later) in wanted {
         for (names, present, place) in [(early, &initrd, "initrd"), (later, &root, "root file system")] {
-            let names = names.iter().filter(|name| !present.contains(**name));
+            let names = names.iter().filter(|name| !present.contains(&name.replace('-', "_")));
             missing.extend(names.map(|name| format!("{name} in the {place}, for {platform}")));
         }
     }
@@ -67,7 +93,7 @@ mod tests {
         let names = DRIVERS.iter().flat_map(|(_, early, later)| early.iter().chain(*later));
         let all: String = names.map(|name| format!("kernel/{}.ko.xz\n", name.replace('_', "-"))).collect();
         let initrd = all.replace("xen-blkfront", "other");
-        assert_eq!(list_missing_drivers("", &initrd, &all), ["xen_blkfront in the initrd, for XCP-ng"]);
-        assert!(list_missing_drivers("kernel/xen-blkfront.ko\n", &initrd, &all).is_empty());
+        assert_eq!(list_missing_drivers(DRIVERS, "", &initrd, &all), ["xen_blkfront in the initrd, for XCP-ng"]);
+        assert!(list_missing_drivers(DRIVERS, "kernel/xen-blkfront.ko\n", &initrd, &all).is_empty());
     }
 }

@@ -5,6 +5,8 @@
 pub enum Chipset {
     /// PCI Express, and no IDE controller.
     Q35,
+    /// The same with the system management mode, and so with a firmware that has Secure Boot. It starts in setup mode.
+    Q35SecureBoot,
     /// PCI, with an IDE controller.
     I440fx,
 }
@@ -16,6 +18,8 @@ pub enum DiskBus {
     Virtio,
     /// NVMe, which has no CD drives.
     Nvme,
+    /// NVMe with sectors of 4096 bytes.
+    Nvme4Kn,
     /// The controller of [`Chipset::I440fx`].
     Ide,
     /// An AHCI controller.
@@ -74,6 +78,7 @@ impl Hardware {
     pub(crate) fn machine_type(&self) -> &'static str {
         match self.chipset {
             Chipset::Q35 => "q35,smm=off,sata=off",
+            Chipset::Q35SecureBoot => "q35,smm=on,sata=off",
             Chipset::I440fx => "pc,smm=off",
         }
     }
@@ -100,6 +105,11 @@ impl DiskBus {
         match self {
             Self::Virtio => vec![format!("virtio-blk-pci,{properties}")],
             Self::Nvme => vec![format!("nvme,serial=disk{index},{properties}")],
+            Self::Nvme4Kn => Self::Nvme.list_devices(
+                index,
+                kind,
+                &format!("logical_block_size=4096,physical_block_size=4096,{properties}"),
+            ),
             Self::Ide => vec![format!("ide-{kind},bus=ide.{index},{properties}")],
             Self::Sata => behind("ahci", &format!("ide-{kind}")),
             // Linux ignores a SAS device without an address.

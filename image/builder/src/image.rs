@@ -14,14 +14,13 @@ use crate::kubeboot_binary::{BuildProfile, build_kubeboot};
 use crate::progress::Progress;
 use crate::release::{OS_LEVELS, ReleaseInputs, build_release};
 use crate::sbom::{self, DebianPackages};
+use crate::secure_boot::SecureBootKey;
 use crate::signing_keys::SigningKeyStore;
 use crate::tools_tree::ToolsTree;
 use crate::{command, debian_mirrors, pe};
 
 /// The Debian release of the image. `image/mkosi/mkosi.conf` names the same one.
 const DEBIAN_SUITE: &str = "trixie";
-/// The maximum size of a compressed image. Partitions with room for later images add nothing to it.
-const MAX_DOWNLOAD_BYTES: u64 = 300 << 20;
 const PACKAGES_FILE: &str = "packages.json";
 
 /// The kind of machine that the image is for.
@@ -29,8 +28,18 @@ const PACKAGES_FILE: &str = "packages.json";
 pub enum Platform {
     /// Virtual machines: with a guest agent, and without drivers for graphics cards.
     Vm,
-    /// Bare metal: it also boots from RAID controllers, USB and SD cards.
+    /// Bare metal: with microcode and firmware; it also boots from RAID controllers, USB and eMMC.
     Metal,
+}
+
+impl Platform {
+    /// The maximum size of a compressed image, in bytes. Partitions with room for later images add nothing to it.
+    fn max_download_bytes(self) -> u64 {
+        match self {
+            Platform::Vm => 300 << 20,
+            Platform::Metal => 340 << 20,
+        }
+    }
 }
 
 /// What can be chosen about an image, apart from its release.
@@ -44,11 +53,25 @@ pub struct ImageOptions {
     pub version: u32,
     /// Added to the kernel command line.
     pub kernel_parameters: Vec<String>,
+    /// Further packages of Debian.
+    pub packages: Vec<String>,
+    /// Further kernel modules for the initrd.
+    pub drivers: Vec<String>,
+    /// Signs the boot loader and the kernel image.
+    pub secure_boot: Option<SecureBootKey>,
 }
 
 impl Default for ImageOptions {
     fn default() -> Self {
-        Self { platform: Platform::Vm, debug: false, version: 1, kernel_parameters: Vec::new() }
+        Self {
+            platform: Platform::Vm,
+            debug: false,
+            version: 1,
+            kernel_parameters: Vec::new(),
+            packages: Vec::new(),
+            drivers: Vec::new(),
+            secure_boot: None,
+        }
     }
 }
 
@@ -61,6 +84,7 @@ impl ImageOptions {
             version: self.version,
             platform,
             shell: self.debug,
+            signer: self.secure_boot.as_ref().map(|key| key.fingerprint.clone()),
             ..OsImageInfo::default()
         }
     }
@@ -250,18 +274,29 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     mkosi
         .env("SYSTEMD_REPART_MKFS_OPTIONS_EROFS", if is_shipped { "-zlz4hc,4 -C65536 -Efragments,dedupe" } else { "" });
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_VFAT", "-n ESP");
-    mkosi.arg(format!("--image-version={}", inputs.options.version));
-    mkosi.args(inputs.options.kernel_parameters.iter().map(|parameter| format!("--kernel-command-line={parameter}")));
+    let key = inputs.options.secure_boot.as_ref().map(|key| key.stage(cache, tools)).transpose()?;
+    mkosi.args(list_mkosi_options(&inputs.options)).args(key.iter().flat_map(|key| key.list_mkosi_options()));
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
-    crate::drivers::check_drivers(tools, &output)?;
+    crate::drivers::check_drivers(tools, &output, &inputs.options)?;
     record_packages(&work, folder, is_new_version)?;
     collect_mkosi_output(&output, folder)?;
     crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
-    if is_shipped {
-        check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?)?;
+    // Whoever adds packages is limited only by the partitions.
+    if is_shipped && inputs.options.packages.is_empty() {
+        check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?, inputs.options.platform)?;
     }
     Ok(())
+}
+
+fn list_mkosi_options(options: &ImageOptions) -> Vec<String> {
+    let lists = [
+        ("kernel-command-line", &options.kernel_parameters),
+        ("package", &options.packages),
+        ("kernel-initrd-modules", &options.drivers),
+    ];
+    let items = lists.iter().flat_map(|(option, items)| items.iter().map(move |item| format!("--{option}={item}")));
+    items.chain([format!("--image-version={}", options.version)]).collect()
 }
 
 /// Deletes mkosi's cache for a higher version than any before, and returns whether it is one. mkosi keeps its installed
@@ -311,13 +346,13 @@ fn collect_mkosi_output(output: &Path, folder: &Path) -> Result<()> {
 }
 
 /// Returns an error if the compressed image is too large.
-fn check_download_size(bytes: u64) -> Result<()> {
+fn check_download_size(bytes: u64, platform: Platform) -> Result<()> {
     ensure!(
-        bytes <= MAX_DOWNLOAD_BYTES,
+        bytes <= platform.max_download_bytes(),
         "The compressed image has {} MiB, and may have at most {}. Fix: leave out packages (image/mkosi/mkosi.conf) or \
          files (RemoveFiles= there)",
         bytes.div_ceil(1 << 20),
-        MAX_DOWNLOAD_BYTES >> 20
+        platform.max_download_bytes() >> 20
     );
     Ok(())
 }
@@ -329,10 +364,13 @@ fn prepare_mkosi_project(project: &Path, inputs: &ImageInputs) -> Result<()> {
     copy_tree(&repository.join("image/mkosi"), project)?;
     let root = project.join("mkosi.extra");
     let initrd = project.join("mkosi.images/initrd/mkosi.extra");
-    // units/ becomes the image's /usr/lib, except units/initrd, which becomes the initrd's.
+    // units/ becomes the image's /usr/lib, except units/initrd, which becomes the initrd's, and the installer's units.
     let units = repository.join("units");
     copy_tree(&units, &root.join("usr/lib"))?;
-    fs::remove_dir_all(root.join("usr/lib/initrd")).context("Cannot leave the initrd's units out of the image")?;
+    for folder in ["initrd", "installer"] {
+        fs::remove_dir_all(root.join("usr/lib").join(folder))
+            .with_context(|| format!("Cannot leave out units/{folder}"))?;
+    }
     copy_tree(&units.join("initrd"), &initrd.join("usr/lib"))?;
     install_file(&inputs.kubeboot, &root.join("usr/bin/kubeboot"), 0o755)?;
     install_file(&inputs.kubeboot, &initrd.join("usr/bin/kubeboot"), 0o755)?;
@@ -353,7 +391,7 @@ fn prepare_mkosi_project(project: &Path, inputs: &ImageInputs) -> Result<()> {
 }
 
 /// Copies a file and creates its parent folders.
-fn install_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
+pub(crate) fn install_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
     let parent = to.parent().context("a path without a parent")?;
     fs::create_dir_all(parent).with_context(|| format!("Cannot create {}", parent.display()))?;
     fs::copy(from, to).with_context(|| format!("Cannot copy {} to {}", from.display(), to.display()))?;
@@ -362,7 +400,7 @@ fn install_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
 }
 
 /// Copies the contents of `from` into `to` and overwrites existing files. Symbolic links stay links.
-fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to).with_context(|| format!("Cannot create {}", to.display()))?;
     for entry in fs::read_dir(from).with_context(|| format!("Cannot list {}", from.display()))? {
         let entry = entry.with_context(|| format!("Cannot list {}", from.display()))?;
@@ -403,8 +441,8 @@ mod tests {
 
     #[test]
     fn image_above_the_size_limit_is_rejected() {
-        assert!(check_download_size(MAX_DOWNLOAD_BYTES).is_ok());
-        let error = check_download_size(MAX_DOWNLOAD_BYTES + 1).unwrap_err().to_string();
+        assert!(check_download_size(300 << 20, Platform::Vm).is_ok());
+        let error = check_download_size((300 << 20) + 1, Platform::Vm).unwrap_err().to_string();
         assert!(error.starts_with("The compressed image has 301 MiB, and may have at most 300."), "{error}");
     }
 }

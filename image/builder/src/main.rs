@@ -17,6 +17,7 @@ use image_builder::components::{ComponentSource, collect_components};
 use image_builder::export::{DiskFormat, DiskSize, export_disk};
 use image_builder::host::{parse_output_path, require_root};
 use image_builder::image::{self, ImageOptions, OsImage, Platform};
+use image_builder::installer::{InstallerFormat, write_installer};
 use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::parallel::build_programs;
 use image_builder::progress::{Progress, announce_work};
@@ -24,6 +25,7 @@ use image_builder::release::{
     ReleaseInputs, build_release, pack_os_image, read_clock, render_size_table, write_channel_index,
 };
 use image_builder::sbom::{DebianPackages, list_release_packages, write_sbom};
+use image_builder::secure_boot::SecureBootKey;
 use image_builder::signing_keys::{SigningKeyName, SigningKeyStore};
 use image_builder::tools_tree::{self, ToolsTree};
 use model::release::ReleaseVersion;
@@ -72,7 +74,8 @@ enum Command {
     /// Build the disk image, unless it is in the cache
     #[command(after_help = "Examples:\n  \
         image/build                                               the image for virtual machines, in the cache\n  \
-        image/build --platform metal --output kubeboot.raw        for bare metal, as a file to write to a disk\n  \
+        image/build --platform metal --format iso --output kubeboot.iso      an installer for a stick or a virtual CD\n  \
+        image/build --platform metal --format netboot --output www           an installer for the network\n  \
         image/build --format qcow2 --size 20G --output k.qcow2    for Proxmox or libvirt\n  \
         image/build --format zst --output kubeboot.raw.zst        to offer for download\n  \
         image/build --os-version 2 --format upgrade --output os-2.release    for kubeboot upgrade\n  \
@@ -146,6 +149,21 @@ struct ImageArgs {
     /// Version of the OS image. A machine upgrades only to a higher one
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     os_version: u32,
+    /// A further package of Debian, also of non-free-firmware; may be given several times
+    #[arg(long = "package", value_name = "NAME", value_parser = parse_name)]
+    packages: Vec<String>,
+    /// A further kernel module for the initrd, which leads to the disk; may be given several times
+    #[arg(long = "driver", value_name = "MODULE", value_parser = parse_name)]
+    drivers: Vec<String>,
+    /// A further parameter for the image's kernel command line; may be given several times
+    #[arg(long = "kernel-parameter", value_name = "NAME=VALUE", value_parser = parse_kernel_parameter)]
+    kernel_parameters: Vec<String>,
+    /// Private key, RSA of 2048 bits in PEM, that signs the boot loader, the kernel image and the TPM's policy
+    #[arg(long, value_name = "FILE", requires = "secure_boot_certificate")]
+    secure_boot_key: Option<PathBuf>,
+    /// Its certificate in PEM. Firmware in setup mode enrols it, and then starts nothing else
+    #[arg(long, value_name = "FILE", requires = "secure_boot_key")]
+    secure_boot_certificate: Option<PathBuf>,
     #[command(flatten)]
     release: ReleaseArgs,
 }
@@ -166,14 +184,28 @@ struct BuildArgs {
     #[arg(long, requires = "output")]
     size: Option<DiskSize>,
     /// Where to write a copy of the image, and its SBOM as FILE.cdx.json; without it, the path of the raw image in the cache is printed
-    #[arg(long, value_name = "FILE", value_parser = parse_output_path)]
+    #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Format {
     Disk(DiskFormat),
+    Installer(InstallerFormat),
     Upgrade,
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let is_name = text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-._".contains(c));
+    is_name.then(|| text.to_owned()).ok_or("expected one name, of letters, digits and + - . _")
+}
+
+fn parse_kernel_parameter(text: &str) -> Result<String, &'static str> {
+    let is_parameter = !text.trim().is_empty() && !text.contains(char::is_control);
+    is_parameter
+        .then(|| model::sources::quote_parameter(text))
+        .ok_or("expected one parameter, such as console=ttyS1,115200")
 }
 
 fn parse_expiry(text: &str) -> Result<Timestamp> {
@@ -185,15 +217,30 @@ fn parse_expiry(text: &str) -> Result<Timestamp> {
 fn build_format_parser() -> impl TypedValueParser<Value = Format> {
     let disks = DiskFormat::value_variants().iter().filter_map(DiskFormat::to_possible_value);
     let upgrade = PossibleValue::new("upgrade").help("Signed, for `kubeboot upgrade`");
-    PossibleValuesParser::new(disks.chain([upgrade]))
-        .map(|name| DiskFormat::from_str(&name, false).map_or(Format::Upgrade, Format::Disk))
+    let installers = InstallerFormat::value_variants().iter().filter_map(InstallerFormat::to_possible_value);
+    PossibleValuesParser::new(disks.chain(installers).chain([upgrade])).map(|name| {
+        let installer = InstallerFormat::from_str(&name, false).map_or(Format::Upgrade, Format::Installer);
+        DiskFormat::from_str(&name, false).map_or(installer, Format::Disk)
+    })
 }
 
 impl BuildArgs {
     /// Checks the rules that depend on the format.
     fn validate(&self) -> Result<(), clap::Error> {
+        let is_folder = self.format == Format::Installer(InstallerFormat::Netboot);
+        let is_usable = |path: &PathBuf| match is_folder && path.exists() {
+            true => path.is_dir(),
+            false => parse_output_path(&path.to_string_lossy()).is_ok(),
+        };
         let problem = match (self.format, &self.output, self.size) {
-            (Format::Upgrade, _, Some(_)) => "--format upgrade writes no disk, so it has no --size\n",
+            (_, Some(path), _) if !is_usable(path) && is_folder => "--output must be a folder in an existing one\n",
+            (_, Some(path), _) if !is_usable(path) => "--output must be a file in an existing folder\n",
+            (Format::Upgrade | Format::Installer(_), _, Some(_)) => {
+                "this --format writes no disk, so it has no --size\n"
+            }
+            (Format::Installer(_), ..) if self.image.platform != Platform::Metal => {
+                "an installer needs --platform metal\n"
+            }
             (Format::Disk(DiskFormat::Raw), ..) | (_, Some(_), _) => return Ok(()),
             (_, None, _) => "this --format needs --output FILE\n",
         };
@@ -210,9 +257,17 @@ struct BootArgs {
 }
 
 impl ImageArgs {
-    fn to_options(&self) -> ImageOptions {
-        let debug = self.profile == Some(Profile::Debug);
-        ImageOptions { platform: self.platform, debug, version: self.os_version, kernel_parameters: Vec::new() }
+    fn to_options(&self) -> Result<ImageOptions> {
+        let key = self.secure_boot_key.as_ref().zip(self.secure_boot_certificate.as_ref());
+        Ok(ImageOptions {
+            platform: self.platform,
+            debug: self.profile == Some(Profile::Debug),
+            version: self.os_version,
+            kernel_parameters: self.kernel_parameters.clone(),
+            packages: self.packages.clone(),
+            drivers: self.drivers.clone(),
+            secure_boot: key.map(|(key, certificate)| SecureBootKey::open(key, certificate)).transpose()?,
+        })
     }
 }
 
@@ -334,8 +389,11 @@ fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Resul
     let version = args.image.os_version.to_string();
     match args.format {
         Format::Upgrade => {
-            let options = args.image.to_options();
+            let options = args.image.to_options()?;
             pack_os_image(cache, &tools, &image, &args.image.release.into(), &options, &output)?;
+        }
+        Format::Installer(format) => {
+            write_installer(cache, &tools, &image, &args.image.to_options()?, format, &output)?
         }
         Format::Disk(format) => {
             let size = args.size.or(format.default_size());
@@ -348,20 +406,21 @@ fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Resul
             }
         }
     }
-    write_sbom(&output, ("kubeboot-os", &version), packages, &image.packages()?)?;
+    let described = if output.is_dir() { output.join("installer.efi") } else { output.clone() };
+    write_sbom(&described, ("kubeboot-os", &version), packages, &image.packages()?)?;
     progress.finish_step("copy of the disk image");
     Ok(output)
 }
 
 fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Result<(ToolsTree, OsImage)> {
     require_root("build an image")?;
-    let inputs = args.release.clone().into();
+    let (inputs, options) = (args.release.clone().into(), args.to_options()?);
     announce_work("building what the cache lacks", || {
         build_programs(cache, &inputs, true)?;
         progress.finish_step("programs");
         let tools = ToolsTree::ensure(cache)?;
         progress.finish_step("tools tree");
-        let image = image::build_image_with_release(cache, &tools, &inputs, &args.to_options(), progress)?;
+        let image = image::build_image_with_release(cache, &tools, &inputs, &options, progress)?;
         Ok((tools, image))
     })
 }
@@ -379,7 +438,12 @@ mod tests {
         assert_eq!(parse("--format raw").unwrap(), Format::Disk(DiskFormat::Raw));
         assert_eq!(parse("--format upgrade --output a").unwrap(), Format::Upgrade);
         assert_eq!(parse("--format vhd-dynamic --size 8G --output a").unwrap(), Format::Disk(DiskFormat::VhdDynamic));
+        let netboot = parse("--platform metal --format netboot --output .").unwrap();
+        assert_eq!(netboot, Format::Installer(InstallerFormat::Netboot));
         for line in [
+            "--platform metal --format netboot --output Cargo.toml",
+            "--package a,b",
+            "--secure-boot-key a",
             "--format qcow2",
             "--format iso --output a",
             "--size 8G",

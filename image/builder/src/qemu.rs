@@ -14,7 +14,7 @@ use base64::Engine as _;
 use serde_json::{Value, json};
 
 use crate::cache::{Cache, CacheKey, EntryCheck};
-use crate::hardware::{GUEST_AGENT_SOCKET, Hardware, SEED_DEVICE};
+use crate::hardware::{Chipset, GUEST_AGENT_SOCKET, Hardware, SEED_DEVICE};
 use crate::slow_clock::{self, SlowClock};
 use crate::tools_tree::ToolsTree;
 
@@ -242,8 +242,12 @@ impl MachineConfig {
                     let empty = tools.root().join("usr/share/OVMF/OVMF_VARS_4M.fd");
                     fs::copy(&empty, variable_store).with_context(|| format!("Cannot copy {}", empty.display()))?;
                 }
-                let code = "if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd";
-                arguments.option("-drive", code);
+                let is_secure = self.hardware.chipset == Chipset::Q35SecureBoot;
+                let code = if is_secure { "OVMF_CODE_4M.secboot.fd" } else { "OVMF_CODE_4M.fd" };
+                arguments.option("-drive", format!("if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/{code}"));
+                if is_secure {
+                    arguments.option("-global", "driver=cfi.pflash01,property=secure,value=on");
+                }
                 let variables = escape_commas(&variable_store.display().to_string());
                 arguments.option("-drive", format!("if=pflash,format=raw,file={variables}"));
                 if !parameters.is_empty() {
@@ -395,6 +399,14 @@ impl RunningMachine {
     /// QEMU has ended.
     pub fn insert_cd(&mut self, image: &Path) -> Result<()> {
         self.execute("blockdev-change-medium", &json!({"id": SEED_DEVICE, "filename": image, "format": "raw"}))
+    }
+
+    /// Plugs in or pulls the cable of the network card with this id.
+    ///
+    /// # Errors
+    /// QEMU has ended.
+    pub fn set_link(&mut self, card: &str, is_up: bool) -> Result<()> {
+        self.execute("set_link", &json!({"name": card, "up": is_up}))
     }
 
     /// Presses and releases the key with this name of QEMU, such as `a` or `ret`.

@@ -3,7 +3,7 @@
 
 mod assemble;
 mod channel;
-mod os_image;
+pub(crate) mod os_image;
 mod pause;
 mod size_table;
 

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use model::disk::gpt;
@@ -63,7 +63,16 @@ pub fn pack_os_image(
     fs::copy(&signed, path).map(drop).with_context(|| format!("Cannot write {}", path.display()))
 }
 
-fn extract_files(image: &OsImage, version: u32, folder: &Path) -> Result<()> {
+/// A partition of the image in a file of its size.
+pub(crate) struct ExtractedPartition {
+    pub label: String,
+    /// In hexadecimal, without hyphens.
+    pub uuid: String,
+    pub file: PathBuf,
+}
+
+/// Writes the kernel image, the root partition and its hash tree into `folder`. Returns the last two.
+pub(crate) fn extract_files(image: &OsImage, version: u32, folder: &Path) -> Result<Vec<ExtractedPartition>> {
     fs::copy(image.unified_kernel(), folder.join(format!("kubeboot_{version}.efi")))?;
     let (disk, command_line) = (File::open(image.disk())?, image.command_line()?);
     let read = |offset: u64, length: u64| {
@@ -75,12 +84,13 @@ fn extract_files(image: &OsImage, version: u32, folder: &Path) -> Result<()> {
     let table = table.map_err(anyhow::Error::msg)?;
     let root_hash = command_line.split(' ').find_map(|word| word.strip_prefix("roothash=")?.split_at_checked(32));
     let uuids: [&str; 2] = root_hash.context("its kernel command line has no root hash")?.into();
-    let zeroes = vec![0; MEBIBYTE as usize];
+    let (zeroes, mut extracted) = (vec![0; MEBIBYTE as usize], Vec::new());
     for ((name, mebibytes), uuid) in PARTITIONS.into_iter().zip(uuids) {
         let label = format!("kubeboot-{name}_{version}");
         let partition =
             table.iter().find(|it| it.label == label).with_context(|| format!("it has no partition {label}"))?;
-        let file = File::create(folder.join(format!("kubeboot_{version}_{uuid}.{name}")))?;
+        let path = folder.join(format!("kubeboot_{version}_{uuid}.{name}"));
+        let file = File::create(&path)?;
         file.set_len(mebibytes * MEBIBYTE)?;
         for offset in (0..mebibytes).map(|index| index * MEBIBYTE) {
             let chunk = read(partition.first_lba * SECTOR_SIZE + offset, MEBIBYTE)?;
@@ -88,6 +98,7 @@ fn extract_files(image: &OsImage, version: u32, folder: &Path) -> Result<()> {
                 file.write_all_at(&chunk, offset)?;
             }
         }
+        extracted.push(ExtractedPartition { label, uuid: uuid.to_owned(), file: path });
     }
-    Ok(())
+    Ok(extracted)
 }

@@ -1,0 +1,120 @@
+//! The user's key for Secure Boot. It also signs the policy by which a TPM opens an encrypted `/var`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
+use sha2::{Digest as _, Sha256};
+use tempfile::TempDir;
+
+use crate::cache::Cache;
+use crate::command::capture_output;
+use crate::tools_tree::ToolsTree;
+
+const FIX: &str =
+    "Fix: openssl req -x509 -newkey rsa:2048 -noenc -days 7300 -subj /CN=kubeboot -keyout db.key -out db.crt";
+
+/// A private key and its certificate, both in PEM.
+#[derive(Debug, Clone)]
+pub struct SecureBootKey {
+    key: PathBuf,
+    certificate: PathBuf,
+    /// SHA-256 of the certificate.
+    pub fingerprint: String,
+}
+
+/// Copies of both files where programs of the tools tree see them. They are deleted on drop.
+pub(crate) struct StagedKey(TempDir);
+
+impl SecureBootKey {
+    /// Checks the files as far as that is possible before anything is built.
+    ///
+    /// # Errors
+    /// A file can't be read, or has no key or certificate.
+    pub fn open(key: &Path, certificate: &Path) -> Result<Self> {
+        let read =
+            |path: &Path| fs::read_to_string(path).with_context(|| format!("Cannot read {}. {FIX}", path.display()));
+        let key_text = zeroize::Zeroizing::new(read(key)?);
+        ensure!(
+            key_text.contains("PRIVATE KEY-----") && !key_text.contains("ENCRYPTED"),
+            "{} is no private key in PEM without a passphrase. {FIX}",
+            key.display()
+        );
+        let text = read(certificate)?;
+        let body = text.split("-----BEGIN CERTIFICATE-----").nth(1).and_then(|rest| rest.split('-').next());
+        let der =
+            body.and_then(|body| base64::engine::general_purpose::STANDARD.decode(body.replace(['\n', '\r'], "")).ok());
+        let der = der.with_context(|| format!("{} is no certificate in PEM. {FIX}", certificate.display()))?;
+        Ok(Self {
+            key: key.to_owned(),
+            certificate: certificate.to_owned(),
+            fingerprint: format!("{:x}", Sha256::digest(der)),
+        })
+    }
+
+    /// Copies the files, and checks that they belong together and that every firmware and TPM takes them.
+    pub(crate) fn stage(&self, cache: &Cache, tools: &ToolsTree) -> Result<StagedKey> {
+        let folder = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir_in(cache.root());
+        let staged = StagedKey(folder.context("Cannot create a folder in the cache")?);
+        for (from, to) in [(&self.key, staged.key()), (&self.certificate, staged.certificate())] {
+            fs::copy(from, &to)
+                .and_then(|_| fs::set_permissions(&to, fs::Permissions::from_mode(0o600)))
+                .with_context(|| format!("Cannot copy {}", from.display()))?;
+        }
+        let openssl = |arguments: &[&str], file: PathBuf| {
+            capture_output(
+                tools.command("openssl").args(arguments).arg("-in").arg(file),
+                "read the key for Secure Boot",
+            )
+        };
+        let described = openssl(&["x509", "-noout", "-text", "-pubkey"], staged.certificate())?;
+        ensure!(
+            described.contains("rsaEncryption") && described.contains("(2048 bit)"),
+            "{} is not for an RSA key of 2048 bits, the only kind that all firmware and TPMs take. {FIX}",
+            self.certificate.display()
+        );
+        ensure!(
+            described.contains(openssl(&["pkey", "-pubout"], staged.key())?.trim()),
+            "{} is not the key of {}. Fix: name the two files that were made together",
+            self.key.display(),
+            self.certificate.display()
+        );
+        Ok(staged)
+    }
+}
+
+impl StagedKey {
+    fn key(&self) -> PathBuf {
+        self.0.path().join("key.pem")
+    }
+
+    fn certificate(&self) -> PathBuf {
+        self.0.path().join("certificate.pem")
+    }
+
+    /// Returns the options with which mkosi signs the boot loader, the kernel image and its PCR policy, and puts the
+    /// certificate on the ESP for systemd-boot to enrol.
+    pub(crate) fn list_mkosi_options(&self) -> Vec<String> {
+        let (key, certificate) = (self.key().display().to_string(), self.certificate().display().to_string());
+        let mut options = vec!["--sign-initrd-pcrs=no".to_owned()];
+        for name in ["secure-boot", "sign-expected-pcr"] {
+            options.extend([
+                format!("--{name}=yes"),
+                format!("--{name}-key={key}"),
+                format!("--{name}-certificate={certificate}"),
+            ]);
+        }
+        options
+    }
+
+    pub(crate) fn list_ukify_options(&self) -> [String; 4] {
+        [
+            "--signtool=systemd-sbsign".to_owned(),
+            "--sign-kernel".to_owned(),
+            format!("--secureboot-private-key={}", self.key().display()),
+            format!("--secureboot-certificate={}", self.certificate().display()),
+        ]
+    }
+}
