@@ -135,15 +135,6 @@ impl Backend for QemuBackend {
         };
         let start = || machine.start(&self.tools);
         let running = if is_on_test_network { test_network.run_inside(start)? } else { start() }?;
-        // `image/boot` keeps the same log, which has a token.
-        let mode = running.console_log().metadata().context("can't inspect the console's log")?.mode() & 0o777;
-        ensure!(mode == 0o600, "the console's log has the mode {mode:o}, expected 600");
-        let logs = [running.console_log(), running.report_file()];
-        let process = Arc::new(Mutex::new(running));
-        let [console, report] = logs.map(|log| {
-            let source = LogFollower { log: log.clone(), file: None, process: Arc::clone(&process) };
-            Transcript::record(source, &log.with_extension("copy"))
-        });
         let api_endpoint = match is_on_test_network {
             true => ApiEndpoint {
                 network_namespace: Some(test_network.namespace().to_owned()),
@@ -151,18 +142,11 @@ impl Backend for QemuBackend {
             },
             false => ApiEndpoint { network_namespace: None, url: format!("https://127.0.0.1:{port}") },
         };
-        Ok(Box::new(QemuMachine {
-            name: spec.name.clone(),
-            process,
-            console: console?,
-            report: report?,
-            api_endpoint,
-            _dhcp_server: dhcp_server,
-        }))
+        Ok(Box::new(QemuMachine::follow(&spec.name, running, api_endpoint, dhcp_server)?))
     }
 }
 
-struct QemuMachine {
+pub(crate) struct QemuMachine {
     name: String,
     process: Arc<Mutex<RunningMachine>>,
     console: Transcript,
@@ -172,7 +156,27 @@ struct QemuMachine {
 }
 
 impl QemuMachine {
-    fn lock_process(&self) -> MutexGuard<'_, RunningMachine> {
+    /// Begins to read the serial ports of a machine that was started.
+    pub(crate) fn follow(
+        name: &str,
+        running: RunningMachine,
+        api_endpoint: ApiEndpoint,
+        dhcp_server: Option<DhcpServer>,
+    ) -> Result<Self> {
+        // `image/boot` keeps the same log, which has a token.
+        let mode = running.console_log().metadata().context("can't inspect the console's log")?.mode() & 0o777;
+        ensure!(mode == 0o600, "the console's log has the mode {mode:o}, expected 600");
+        let logs = [running.console_log(), running.report_file()];
+        let process = Arc::new(Mutex::new(running));
+        let [console, report] = logs.map(|log| {
+            let source = LogFollower { log: log.clone(), file: None, process: Arc::clone(&process) };
+            Transcript::record(source, &log.with_extension("copy"))
+        });
+        let name = name.to_owned();
+        Ok(Self { name, process, console: console?, report: report?, api_endpoint, _dhcp_server: dhcp_server })
+    }
+
+    pub(crate) fn lock_process(&self) -> MutexGuard<'_, RunningMachine> {
         self.process.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -252,10 +252,16 @@ impl<'a> TestEnvironment<'a> {
     }
 
     fn start_machine_on(&mut self, backend: &dyn Backend, mut spec: MachineSpec) -> Result<Box<dyn Machine>> {
-        self.boot_count += 1;
-        spec.log_folder = self.folder.join(format!("boot-{}", self.boot_count));
-        fs::create_dir_all(&spec.log_folder).with_context(|| format!("can't create {}", spec.log_folder.display()))?;
+        spec.log_folder = self.create_boot_folder()?;
         backend.start_machine(&spec, &self.network)
+    }
+
+    /// Creates the directory for the logs of the next boot.
+    pub(crate) fn create_boot_folder(&mut self) -> Result<PathBuf> {
+        self.boot_count += 1;
+        let folder = self.folder.join(format!("boot-{}", self.boot_count));
+        fs::create_dir_all(&folder).with_context(|| format!("can't create {}", folder.display()))?;
+        Ok(folder)
     }
 
     /// Powers on a machine with a new disk, whose image contains the release in

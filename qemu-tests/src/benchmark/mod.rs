@@ -23,8 +23,10 @@ use crate::wait::{PollOutcome, wait_until};
 
 mod addons;
 mod baseline;
+mod install;
 
 pub use addons::measure_addons;
+pub use install::measure_installations;
 
 /// How many pairs of boot and baseline are measured.
 const MEASURED_PAIRS: usize = 5;

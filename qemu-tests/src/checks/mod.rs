@@ -21,6 +21,7 @@ mod bill_of_materials;
 mod dependencies;
 mod disk_formats;
 mod linters;
+mod netplan;
 mod registries;
 mod tutorial;
 mod unit_files;
@@ -83,6 +84,7 @@ pub const CHECKS: &[Check] = &[
     new_check("Clippy reports nothing", linters::run_clippy),
     new_unit_test_check("Every crate's own tests pass", |_| run_unit_tests()),
     new_check("systemd accepts the unit files", |_| unit_files::verify_unit_files()),
+    new_check("Bonds, VLANs and bridges are rendered as by netplan", |_| netplan::compare_with_netplan()),
     new_unit_test_check("Other hosts reach pods, and pods the metadata service, only if a setting allows it", |_| {
         run_firewall_tests()
     }),

@@ -133,6 +133,8 @@ enum Benchmark {
     Ready,
     /// Time from boot to Ready with the default add-ons, as a multiple of that without them
     Addons,
+    /// Time to install from a stick, as a multiple of that of dd
+    Install,
 }
 
 /// A run leaves out the extras that would end later than this after its start, as on a slow host or with empty caches.
@@ -166,11 +168,13 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
     if let Some(chosen) = options.bench {
         let seed = options.seed.map_or_else(generate_seed, Ok)?;
         let run = TestRun::start()?;
-        let lab = run.prepare_lab(options, TestRelease::Default)?;
+        let release = if chosen == Benchmark::Install { TestRelease::BareMetal } else { TestRelease::Default };
+        let lab = run.prepare_lab(options, release)?;
         let backend = lab.backends.first().context("no backend is allowed")?;
         match chosen {
             Benchmark::Ready => benchmark::measure_boots(&lab, &**backend, seed)?,
             Benchmark::Addons => benchmark::measure_addons(&lab, &**backend, seed)?,
+            Benchmark::Install => benchmark::measure_installations(&lab, &**backend, seed)?,
         }
         return Ok(true);
     }

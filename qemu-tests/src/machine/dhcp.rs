@@ -22,6 +22,14 @@ impl DhcpServer {
     /// # Errors
     /// dnsmasq can't be installed or started.
     pub fn start(network: &TestNetwork, index: u8, folder: &Path) -> Result<Self> {
+        Self::start_with(network, index, folder, &[])
+    }
+
+    /// Starts the same server with further options, such as those for PXE.
+    ///
+    /// # Errors
+    /// dnsmasq can't be installed or started.
+    pub fn start_with(network: &TestNetwork, index: u8, folder: &Path, options: &[String]) -> Result<Self> {
         host::ensure_packages(&["dnsmasq-base"])?;
         let (mac, address) = (TestNetwork::machine_mac_address(index), TestNetwork::machine_address(index));
         let log = File::create(folder.join("dnsmasq.log")).context("can't create the log of dnsmasq")?;
@@ -29,7 +37,7 @@ impl DhcpServer {
         dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--no-ping"]);
         dnsmasq.args(["--leasefile-ro", "--dhcp-authoritative", "--dhcp-range=10.77.0.200,10.77.0.250,12h"]);
         dnsmasq.arg(format!("--dhcp-host=id:01:{mac},{address},{DHCP_HOST_NAME}"));
-        dnsmasq.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        dnsmasq.args(options).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         network.run_inside(|| dnsmasq.spawn())?.map(Self).context("can't start dnsmasq")
     }
 }

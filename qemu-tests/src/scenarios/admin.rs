@@ -142,6 +142,11 @@ struct CommandOutput {
 
 impl AdminClient {
     pub(super) fn new(env: &TestEnvironment, kubectl: &Kubectl, tokens: &ClusterTokens) -> Result<Self> {
+        Ok(Self { namespace: kubectl.network_namespace.clone(), ..Self::on_network(env, tokens)? })
+    }
+
+    /// Returns a client on the test's network.
+    pub(super) fn on_network(env: &TestEnvironment, tokens: &ClusterTokens) -> Result<Self> {
         let seed = env.folder.join("seed");
         image_builder::qemu::create_secret_file(&seed, tokens.seed())?;
         let program = env.lab.kubeboot.clone();
@@ -151,7 +156,8 @@ impl AdminClient {
         let description: Value =
             serde_json::from_str(&description).with_context(|| format!("token inspect answered: {description}"))?;
         let seed_fingerprint = description["fingerprint"].as_str().context("a seed has a fingerprint")?.to_owned();
-        Ok(Self { program, namespace: kubectl.network_namespace.clone(), folder: env.folder.clone(), seed_fingerprint })
+        let namespace = Some(env.network.namespace().to_owned());
+        Ok(Self { program, namespace, folder: env.folder.clone(), seed_fingerprint })
     }
 
     /// Runs kubeboot with this key on the founder.

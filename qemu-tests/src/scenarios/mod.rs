@@ -18,6 +18,7 @@ mod inspection;
 pub(crate) mod join;
 mod join_rejections;
 mod late_volumes;
+pub(crate) mod metal;
 mod power_cut;
 mod preflight;
 mod prompt;
@@ -148,6 +149,16 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/kubeboot/src/boot/cloud",
             "init/kubeboot/src/sources/cloud/",
             "init/model/src/sources/cloud/",
+        ],
+    ),
+    group(
+        metal::SCENARIOS,
+        &[
+            "qemu-tests/src/scenarios/metal",
+            "init/kubeboot/src/installer",
+            "init/model/src/install",
+            "image/builder/src/installer",
+            "units/installer",
         ],
     ),
     group(dual_stack::SCENARIOS, &["qemu-tests/src/scenarios/dual_stack", "image/components/flannel"]),

@@ -20,7 +20,7 @@ mod settings;
 mod surroundings;
 mod test_releases;
 mod unattended;
-mod web_server;
+pub(super) mod web_server;
 mod years;
 
 use std::time::Duration;

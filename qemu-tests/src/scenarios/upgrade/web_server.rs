@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,15 +12,19 @@ use serde_json::json;
 
 use crate::scenario::TestEnvironment;
 
-pub(super) struct WebServer {
-    pub(super) url: String,
-    pub(super) folder: PathBuf,
+pub(crate) struct WebServer {
+    pub(crate) url: String,
+    pub(crate) folder: PathBuf,
     sent: Arc<AtomicU64>,
 }
 
 impl WebServer {
     pub(super) fn start(env: &TestEnvironment) -> Result<Self> {
         let (listener, address) = env.backend.listen_for_machines(&env.network)?;
+        Self::start_on(env, listener, &address)
+    }
+
+    pub(crate) fn start_on(env: &TestEnvironment, listener: TcpListener, address: &str) -> Result<Self> {
         let server =
             WebServer { url: format!("http://{address}"), folder: env.folder.join("www"), sent: Arc::default() };
         fs::create_dir(&server.folder)?;
@@ -56,7 +60,8 @@ impl WebServer {
 fn send_range(mut client: TcpStream, folder: &Path, sent: &AtomicU64) -> io::Result<u64> {
     let head: Vec<_> =
         BufReader::new(&client).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let path = head.first().and_then(|line| line.strip_prefix("GET /")?.split(' ').next()).unwrap_or_default();
+    let (method, path) = head.first().and_then(|line| line.split_once(" /")).unwrap_or_default();
+    let path = path.split(' ').next().unwrap_or_default();
     let mut file = File::open(folder.join(path))?;
     let range = head.iter().find_map(|line| line.strip_prefix("range: bytes=")?.split_once('-'));
     let range = range.and_then(|(first, last)| first.parse::<u64>().ok().zip(last.parse().ok()));
@@ -67,5 +72,6 @@ fn send_range(mut client: TcpStream, folder: &Path, sent: &AtomicU64) -> io::Res
     let headers =
         format!("Connection: close\r\nContent-Length: {length}\r\nContent-Range: bytes {first}-{last}/{total}");
     client.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").as_bytes())?;
-    io::copy(&mut file.take(length), &mut client)
+    // UEFI's HTTP boot first asks for the length.
+    io::copy(&mut file.take(if method == "HEAD" { 0 } else { length }), &mut client)
 }
