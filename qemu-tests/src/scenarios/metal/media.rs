@@ -105,7 +105,9 @@ pub(super) fn check_cd(env: &mut TestEnvironment) -> Result<()> {
 pub(super) fn check_two_disks(env: &mut TestEnvironment) -> Result<()> {
     let _dhcp = DhcpServer::start(&env.network, 0, &env.folder)?;
     let (iso, image) = (pack_installer(env, InstallerFormat::Iso, "cd.iso")?, open_image(env)?);
-    let raid = Server::new(env, 0, DiskBus::Scsi("megasas-gen2"))?;
+    let mut raid = Server::new(env, 0, DiskBus::Scsi("megasas-gen2"))?;
+    // On QEMU's MegaRAID, writes with the flag FUA fail.
+    raid.devices.extend(["-global", "scsi-hd.dpofua=off"].map(str::to_owned));
     raid.with_cd(&iso)
         .with_parameters("kubeboot.install.disk=auto kubeboot.role=init kubeboot.name=raid")
         .install(env)?;

@@ -30,7 +30,10 @@ impl WebServer {
         fs::create_dir(&server.folder)?;
         let (folder, sent) = (server.folder.clone(), server.sent.clone());
         std::thread::spawn(move || {
-            listener.incoming().flatten().for_each(|client| _ = send_range(client, &folder, &sent))
+            for client in listener.incoming().flatten() {
+                let (folder, sent) = (folder.clone(), sent.clone());
+                std::thread::spawn(move || send_range(client, &folder, &sent));
+            }
         });
         Ok(server)
     }
@@ -69,8 +72,8 @@ fn send_range(mut client: TcpStream, folder: &Path, sent: &AtomicU64) -> io::Res
     let ((first, last), status) = range.map_or(((0, total - 1), "200 OK"), |range| (range, "206 Partial Content"));
     let length = last + 1 - file.seek(SeekFrom::Start(first))?;
     sent.fetch_add(length, Ordering::Relaxed);
-    let headers =
-        format!("Connection: close\r\nContent-Length: {length}\r\nContent-Range: bytes {first}-{last}/{total}");
+    let part = range.map(|_| format!("\r\nContent-Range: bytes {first}-{last}/{total}")).unwrap_or_default();
+    let headers = format!("Connection: close\r\nContent-Length: {length}{part}");
     client.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").as_bytes())?;
     // UEFI's HTTP boot first asks for the length.
     io::copy(&mut file.take(if method == "HEAD" { 0 } else { length }), &mut client)
