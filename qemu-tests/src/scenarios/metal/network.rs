@@ -118,6 +118,8 @@ fn check_link_loss(kubectl: &Kubectl, node: &RunningServer) -> Result<()> {
         "jsonpath={.status.conditions[?(@.type=='Ready')]['status','lastTransitionTime']}",
     ];
     let lease = ["get", "lease", "node-1", "--namespace=kube-node-lease", "-o", "jsonpath={.spec.renewTime}"];
+    // The kubelet creates its lease some time after its node.
+    kubectl.wait_for_output("the node's lease", READY_TIMEOUT, &lease, |_| true)?;
     let before = kubectl.run(&ready)?;
     node.machine.lock_process().set_link("card0", false)?;
     let mut renewed = kubectl.run(&lease)?;
