@@ -35,6 +35,8 @@ pub(super) fn check_power_cuts(env: &mut TestEnvironment) -> Result<()> {
     running.await_installation()?;
     let mut found = Vec::new();
     for round in 1..=CUTS {
+        // A firmware that has been told to start the disk would not start the installer.
+        server.clear_firmware()?;
         let mut running = installer(round).start(env)?;
         let step = round as usize % (STEPS.len() - 1);
         running.expect(STEPS[step])?;
@@ -42,8 +44,6 @@ pub(super) fn check_power_cuts(env: &mut TestEnvironment) -> Result<()> {
         // The cut comes at the step's end at the latest, so no result of the wait is an error.
         let _ = running.machine.console().wait_for_text(STEPS[step + 1], delay);
         running.machine.cut_power()?;
-        // A firmware that has been told to start the disk would not start the installer.
-        server.clear_firmware()?;
         let text = running.machine.console().text();
         found.extend(
             text.lines()
@@ -60,6 +60,7 @@ pub(super) fn check_power_cuts(env: &mut TestEnvironment) -> Result<()> {
         count("kubeboot,"),
         count("kubeboot)")
     );
+    server.clear_firmware()?;
     installer(CUTS + 2).install(env)?;
     let running = server.start(env)?;
     running.machine.console().wait_for_text(" files for Kubernetes ", STEP_TIMEOUT)?;
