@@ -9,7 +9,7 @@ use model::sources::manual::{self, TypedArguments};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use crate::installer::{Outcome, Takeover, disks, install, lock, read_input, start_installed, write};
+use crate::installer::{Outcome, Takeover, disks, failure, install, lock, read_input, start_installed};
 use crate::machine::console::Console;
 use crate::sys::root::SystemRoot;
 
@@ -69,7 +69,7 @@ fn cancel(console: &mut Console, reason: &str) -> Result<Outcome, ErrorReport> {
 /// Lists the disks. The lock is not held while a person thinks, because that person may go to another console.
 fn inspect_disks(root: &SystemRoot, takeover: &Takeover) -> Result<Vec<InstallDisk>, ErrorReport> {
     let _guard = lock(takeover);
-    disks::inspect_disks(root).map_err(write::report_unchanged)
+    disks::inspect_disks(root).map_err(failure::report_unchanged)
 }
 
 fn ask_for_disk<'a>(console: &mut Console, disks: &'a [InstallDisk]) -> Option<&'a InstallDisk> {

@@ -6,6 +6,8 @@
 
 mod dialog;
 mod disks;
+mod encryption;
+mod failure;
 mod firmware;
 mod payload;
 mod write;
@@ -91,7 +93,7 @@ fn act_unattended(root: &SystemRoot, console: &mut Console, takeover: &Takeover,
     }
     let disks = match disks::inspect_disks(root) {
         Ok(disks) => disks,
-        Err(error) => return report(console, &write::report_unchanged(error), Outcome::WriteFailed),
+        Err(error) => return report(console, &failure::report_unchanged(error), Outcome::WriteFailed),
     };
     console.print(|_| format!("\nDisks:\n{}", render_disk_table(&disks)));
     // Mistakes in the settings must not keep an installed system from starting.

@@ -18,6 +18,8 @@ use model::paths;
 use model::timeline::StepOutcome;
 
 use crate::installer::disks::{self, BOOT_LOADER, MountedEsp, TAG_FILE, TOOL_TIMEOUT};
+use crate::installer::encryption::{check_encryption, check_kept_var};
+use crate::installer::failure::{report_unchanged, report_unfinished};
 use crate::installer::payload::{Payload, verify_copy};
 use crate::installer::{InstallerInput, firmware};
 use crate::machine::console::Console;
@@ -30,17 +32,6 @@ use crate::sys::{clock, files, linux_only, process, random, wait};
 const STAGING: &str = "/run/kubeboot/installer";
 /// A BMC's virtual drive may deliver less than 1 MB/s.
 const REPART_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
-const SUMMARY: &str = "The installation has failed";
-
-/// Reports an error from before the first write.
-pub(super) fn report_unchanged(error: HostError) -> ErrorReport {
-    ErrorReport {
-        summary: SUMMARY.to_owned(),
-        reasons: vec![error.to_string()],
-        state: "Nothing was changed on any disk.".to_owned(),
-        fix: vec!["remove the cause, and restart the machine. Write a stick byte for byte, as dd does.".to_owned()],
-    }
-}
 
 /// Installs, and returns the disk as it is then.
 pub(super) fn write_system(
@@ -72,34 +63,7 @@ pub(super) fn write_system(
         report_step("write and verify kernel and boot loader");
         Ok(disk)
     };
-    write().map_err(|error| ErrorReport {
-        summary: SUMMARY.to_owned(),
-        reasons: vec![format!("{}: {error}", target.disk.path)],
-        state: format!("The disk may have no system now.{}", if keeps_var { " Its /var is unchanged." } else { "" }),
-        fix: vec!["replace the disk or write the medium again, and restart the machine.".to_owned()],
-    })
-}
-
-/// An image without a signed policy would replace the only ones that open an encrypted `/var`.
-fn check_kept_var(root: &SystemRoot, device: &str) -> Result<(), ErrorReport> {
-    if files::exists(&root.path(PCR_KEY_PATH)) || !crate::machine::disk::is_encrypted(Path::new(device)) {
-        return Ok(());
-    }
-    let report =
-        report_unchanged(HostError::unexpected(format!("{device} is encrypted, and this image is not signed")));
-    Err(ErrorReport { fix: vec!["build it with the --secure-boot-key of the installed one.".to_owned()], ..report })
-}
-
-fn check_encryption(root: &SystemRoot) -> Result<(), ErrorReport> {
-    let (reason, fix) = if !files::exists(&root.path(PCR_KEY_PATH)) {
-        ("this image has no signed policy for the TPM", "build it with --secure-boot-key")
-    } else if !files::exists(&root.path("/dev/tpmrm0")) {
-        ("this machine has no TPM 2.0", "switch it on in the firmware's setup")
-    } else {
-        return Ok(());
-    };
-    let report = report_unchanged(HostError::unexpected(format!("install.encrypt is true, but {reason}")));
-    Err(ErrorReport { fix: vec![format!("{fix}, or remove install.encrypt.")], ..report })
+    write().map_err(|error| report_unfinished(&target.disk.path, keeps_var, &error))
 }
 
 /// Prepares what a new `/var` gets, and returns the options for systemd-repart.

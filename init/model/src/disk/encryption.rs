@@ -1,5 +1,7 @@
 //! An encrypted `/var`: LUKS2, with one key in the TPM and a recovery key for the admins.
 
+use base64::Engine as _;
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::console_text::ErrorReport;
@@ -8,6 +10,9 @@ use crate::console_text::ErrorReport;
 pub const MAPPING_NAME: &str = "kubeboot-var";
 /// The first bytes of an encrypted partition.
 pub const LUKS_MAGIC: [u8; 6] = *b"LUKS\xba\xbe";
+/// The most that the first copy of a LUKS2 header can have. Its JSON begins behind a binary part, and ends with a zero.
+pub const MAX_HEADER_BYTES: u64 = 4 << 20;
+const BINARY_HEADER_BYTES: usize = 4096;
 /// These letters have the same keys on most keyboard layouts. systemd writes its recovery keys with them too.
 const MODHEX: &[u8; 16] = b"cbdefghijklnrtuv";
 const KEY_LETTERS: usize = 64;
@@ -34,6 +39,16 @@ fn group_letters(letters: impl Iterator<Item = char>) -> Zeroizing<String> {
     key
 }
 
+/// Whether the TPM opens a partition with this header only for kernel images of other signers. The key is in PEM.
+pub fn is_sealed_for_others(header: &[u8], public_key: &[u8]) -> bool {
+    let json = header.get(BINARY_HEADER_BYTES..).and_then(|rest| rest.split(|byte| *byte == 0).next());
+    let metadata: Value = serde_json::from_slice(json.unwrap_or_default()).unwrap_or_default();
+    let tokens = metadata["tokens"].as_object().into_iter().flat_map(|tokens| tokens.values());
+    let decode = |token: &Value| base64::engine::general_purpose::STANDARD.decode(token["tpm2_pubkey"].as_str()?).ok();
+    let keys: Vec<Vec<u8>> = tokens.filter_map(decode).collect();
+    !keys.is_empty() && keys.iter().all(|key| key.trim_ascii() != public_key.trim_ascii())
+}
+
 /// Reports that the TPM has not opened `device`.
 pub fn report_locked_var(device: &str, reason: &str) -> ErrorReport {
     ErrorReport {
@@ -52,6 +67,16 @@ pub fn report_locked_var(device: &str, reason: &str) -> ErrorReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn signer_is_compared_with_the_keys_of_the_tpm_tokens() {
+        let header =
+            |tokens: &str| [&[1; 4096][..], format!(r#"{{"tokens": {{{tokens}}}}}"#).as_bytes(), b"\0\0x"].concat();
+        let sealed = header(r#""0": {"type": "other"}, "1": {"type": "systemd-tpm2", "tpm2_pubkey": "a2V5Cg=="}"#);
+        assert!(is_sealed_for_others(&sealed, b"other") && !is_sealed_for_others(&sealed, b"key"));
+        // Only the recovery key opens these, with any image.
+        assert!(!is_sealed_for_others(&header(""), b"key") && !is_sealed_for_others(&LUKS_MAGIC, b"key"));
+    }
 
     #[test]
     fn recovery_key_may_be_typed_without_hyphens_and_in_capitals() {

@@ -87,7 +87,9 @@ fn enrol_tpm(device: &str) -> Result<(), HostError> {
     }
     run("systemd-cryptenroll", &["--wipe-slot=tpm2", device])?;
     let [key, public_key] = [format!("--unlock-key-file={KEY_FILE}"), format!("--tpm2-public-key={PUBLIC_KEY}")];
-    run("systemd-cryptenroll", &[&TPM_POLICY[..], &[&key, &public_key, device]].concat())
+    // With the signature, it tries whether the TPM gives the key back.
+    let signature = format!("--tpm2-signature={SIGNATURE}");
+    run("systemd-cryptenroll", &[&TPM_POLICY[..], &[&key, &public_key, &signature, device]].concat())
 }
 
 /// Returns the keys that people type, until no console is left.
