@@ -8,7 +8,6 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::command::capture_output;
-use crate::image::{ImageOptions, Platform};
 use crate::tools_tree::ToolsTree;
 
 /// A platform, the modules that lead to its disk and so belong in the initrd, and its other modules.
@@ -39,6 +38,7 @@ const METAL_DRIVERS: &[Drivers<'static>] = &[
     ("servers", &[], &["tg3", "bnx2", "bnx2x", "bnxt_en", "igb", "ixgbe", "i40e", "ice", "qede", "cxgb4"]),
     ("bonds, VLANs and bridges", &[], &["bonding", "8021q", "bridge"]),
     ("the installer", &["isofs", "usb_storage", "uas", "xhci_pci", "ehci_pci", "usbhid", "hid_generic", "loop"], &[]),
+    ("keyboards", &["hid_apple", "hid_cherry", "hid_lenovo", "hid_logitech_dj", "hid_microsoft"], &[]),
     ("an encrypted /var", &["dm_crypt", "xts", "aesni_intel", "tpm_tis", "tpm_crb"], &[]),
 ];
 
@@ -47,14 +47,13 @@ const METAL_FIRMWARE: [&str; 9] =
     ["intel-ucode/", "amd-ucode/", "bnx2/", "bnx2x/", "qed/", "rtl_nic/", "tigon/", "cxgb4/", "intel/ice/ddp/ice.pkg"];
 
 /// Checks the results in mkosi's output folder. `image/mkosi/mkosi.finalize` has written the lists there.
-pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path, options: &ImageOptions) -> Result<()> {
+pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path, is_metal: bool, requested: &[String]) -> Result<()> {
     let read = |name| fs::read_to_string(output.join(name)).with_context(|| format!("mkosi wrote no {name}"));
     let mut list = tools.command("sh");
     list.args(["-c", "zstdcat --force \"$0\" | cpio --list --quiet"])
         .arg(output.join("kubeboot.kernel-modules-initrd"));
     let initrd = capture_output(&mut list, "list the initrd's modules")?;
-    let is_metal = options.platform == Platform::Metal;
-    let requested: Vec<&str> = options.drivers.iter().map(String::as_str).collect();
+    let requested: Vec<&str> = requested.iter().map(String::as_str).collect();
     let wanted = [DRIVERS, if is_metal { METAL_DRIVERS } else { &[] }, &[("--driver", &requested, &[])]].concat();
     let mut missing = list_missing_drivers(&wanted, &read("modules.builtin")?, &initrd, &read("modules.installed")?);
     let firmware = read("firmware.installed")?;

@@ -278,7 +278,7 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     mkosi.args(list_mkosi_options(&inputs.options)).args(key.iter().flat_map(|key| key.list_mkosi_options()));
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
-    crate::drivers::check_drivers(tools, &output, &inputs.options)?;
+    crate::drivers::check_drivers(tools, &output, inputs.options.platform == Platform::Metal, &inputs.options.drivers)?;
     record_packages(&work, folder, is_new_version)?;
     collect_mkosi_output(&output, folder)?;
     crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
@@ -296,7 +296,8 @@ fn list_mkosi_options(options: &ImageOptions) -> Vec<String> {
         ("kernel-initrd-modules", &options.drivers),
     ];
     let items = lists.iter().flat_map(|(option, items)| items.iter().map(move |item| format!("--{option}={item}")));
-    items.chain([format!("--image-version={}", options.version)]).collect()
+    let enrolment = options.secure_boot.as_ref().map(|key| format!("--secure-boot-auto-enroll={}", key.is_enrolled));
+    items.chain([format!("--image-version={}", options.version)]).chain(enrolment).collect()
 }
 
 /// Deletes mkosi's cache for a higher version than any before, and returns whether it is one. mkosi keeps its installed

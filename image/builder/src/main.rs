@@ -164,6 +164,9 @@ struct ImageArgs {
     /// Its certificate in PEM. Firmware in setup mode enrols it, and then starts nothing else
     #[arg(long, value_name = "FILE", requires = "secure_boot_key")]
     secure_boot_certificate: Option<PathBuf>,
+    /// Leave firmware in setup mode as it is: for machines that need option ROMs, or only an encrypted /var
+    #[arg(long, requires = "secure_boot_key")]
+    no_enrolment: bool,
     #[command(flatten)]
     release: ReleaseArgs,
 }
@@ -259,6 +262,7 @@ struct BootArgs {
 impl ImageArgs {
     fn to_options(&self) -> Result<ImageOptions> {
         let key = self.secure_boot_key.as_ref().zip(self.secure_boot_certificate.as_ref());
+        let key = key.map(|(key, certificate)| SecureBootKey::open(key, certificate)).transpose()?;
         Ok(ImageOptions {
             platform: self.platform,
             debug: self.profile == Some(Profile::Debug),
@@ -266,7 +270,7 @@ impl ImageArgs {
             kernel_parameters: self.kernel_parameters.clone(),
             packages: self.packages.clone(),
             drivers: self.drivers.clone(),
-            secure_boot: key.map(|(key, certificate)| SecureBootKey::open(key, certificate)).transpose()?,
+            secure_boot: key.map(|key| key.with_enrolment(!self.no_enrolment)),
         })
     }
 }
@@ -444,6 +448,7 @@ mod tests {
             "--platform metal --format netboot --output Cargo.toml",
             "--package a,b",
             "--secure-boot-key a",
+            "--no-enrolment",
             "--format qcow2",
             "--format iso --output a",
             "--size 8G",

@@ -23,6 +23,8 @@ pub struct SecureBootKey {
     certificate: PathBuf,
     /// SHA-256 of the certificate.
     pub fingerprint: String,
+    /// Whether the image gives the certificate to firmware in setup mode.
+    pub(crate) is_enrolled: bool,
 }
 
 /// Copies of both files where programs of the tools tree see them. They are deleted on drop.
@@ -51,7 +53,14 @@ impl SecureBootKey {
             key: key.to_owned(),
             certificate: certificate.to_owned(),
             fingerprint: format!("{:x}", Sha256::digest(der)),
+            is_enrolled: true,
         })
+    }
+
+    /// Chooses whether firmware in setup mode gets the certificate, as it does by default.
+    #[must_use]
+    pub fn with_enrolment(self, is_enrolled: bool) -> Self {
+        Self { is_enrolled, ..self }
     }
 
     /// Copies the files, and checks that they belong together and that every firmware and TPM takes them.
@@ -94,8 +103,7 @@ impl StagedKey {
         self.0.path().join("certificate.pem")
     }
 
-    /// Returns the options with which mkosi signs the boot loader, the kernel image and its PCR policy, and puts the
-    /// certificate on the ESP for systemd-boot to enrol.
+    /// Returns the options with which mkosi signs the boot loader, the kernel image and its PCR policy.
     pub(crate) fn list_mkosi_options(&self) -> Vec<String> {
         let (key, certificate) = (self.key().display().to_string(), self.certificate().display().to_string());
         let mut options = vec!["--sign-initrd-pcrs=no".to_owned()];
