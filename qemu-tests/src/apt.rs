@@ -1,5 +1,5 @@
-//! Downloads packages of a suite of Debian. It uses an apt state of its own, and takes only the mirror from the host's
-//! apt, or on Ubuntu from the tools tree.
+//! Downloads packages of the host's distribution, or of a suite of Debian. For a suite it uses an apt state of its own,
+//! and takes only the mirror from the host's apt, or on Ubuntu from the tools tree.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,24 @@ use image_builder::debian_mirrors;
 use image_builder::tools_tree::ToolsTree;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
+/// Unpacks packages of the host's distribution into an empty folder. An installation would start their servers on this
+/// computer.
+///
+/// # Errors
+/// A package can't be downloaded.
+pub fn unpack_host_packages(folder: &Path, names: &[&str]) -> Result<()> {
+    let run_apt = |arguments: &[&str]| {
+        let purpose = format!("download {}", names.join(" and "));
+        run_command(Command::new("apt-get").args(arguments).current_dir(folder), &purpose)
+    };
+    let download = || run_apt(&[&["download"], names].concat());
+    download().or_else(|_| run_apt(&["update"]).and_then(|()| download()))?;
+    for package in fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()? {
+        run_command(Command::new("dpkg-deb").arg("--extract").arg(package.path()).arg(folder), "unpack a package")?;
+    }
+    Ok(())
+}
 
 /// The package lists of one suite, such as sid.
 pub struct PackageLists {

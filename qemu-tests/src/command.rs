@@ -1,9 +1,19 @@
-//! Runs programs of the host that read from standard input.
+//! Runs programs of the host with an input, or in the background.
 
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+
+/// A process that is killed on drop.
+pub struct BackgroundProcess(pub Child);
+
+impl Drop for BackgroundProcess {
+    fn drop(&mut self) {
+        // An error means that it has ended already.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
 
 /// Runs a command to its end with `input` on standard input, and returns its standard output.
 ///

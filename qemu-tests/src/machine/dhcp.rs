@@ -2,18 +2,21 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use image_builder::host;
 
 use super::network::TestNetwork;
+use crate::command::BackgroundProcess;
 
 /// The host name that the server offers with the reserved address.
 pub const DHCP_HOST_NAME: &str = "from-dhcp";
 
 /// A DHCP server, which ends on drop.
-pub struct DhcpServer(Child);
+pub struct DhcpServer {
+    _process: BackgroundProcess,
+}
 
 impl DhcpServer {
     /// Starts a server that logs to `folder`. It reserves the address of the machine with this index for the client
@@ -38,14 +41,7 @@ impl DhcpServer {
         dnsmasq.args(["--leasefile-ro", "--dhcp-authoritative", "--dhcp-range=10.77.0.200,10.77.0.250,12h"]);
         dnsmasq.arg(format!("--dhcp-host=id:01:{mac},{address},{DHCP_HOST_NAME}"));
         dnsmasq.args(options).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        network.run_inside(|| dnsmasq.spawn())?.map(Self).context("can't start dnsmasq")
-    }
-}
-
-impl Drop for DhcpServer {
-    fn drop(&mut self) {
-        // An error means that it has ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let child = network.run_inside(|| dnsmasq.spawn())?.context("can't start dnsmasq")?;
+        Ok(Self { _process: BackgroundProcess(child) })
     }
 }
