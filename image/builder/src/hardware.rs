@@ -28,6 +28,8 @@ pub enum DiskBus {
     Scsi(&'static str),
     /// A USB stick.
     Usb,
+    /// An eMMC with its two areas for firmware, which take the first 2 MiB of the file. OVMF can't start it.
+    Emmc,
 }
 
 /// The devices of a machine.
@@ -115,6 +117,10 @@ impl DiskBus {
             // Linux ignores a SAS device without an address.
             Self::Scsi(controller) => behind(controller, &format!("scsi-{kind},wwn=0x500000000000000{index}")),
             Self::Usb => behind("qemu-xhci", "usb-storage"),
+            Self::Emmc => {
+                let properties = properties.replace(",bootindex=1", "");
+                vec!["sdhci-pci".to_owned(), format!("emmc,boot-partition-size=1048576,{properties}")]
+            }
         }
     }
 }

@@ -19,7 +19,8 @@ pub struct TestNetwork {
 
 /// Address of the bridge, which is the machines' gateway and name server.
 pub const GATEWAY_ADDRESS: &str = "10.77.0.1";
-const BRIDGE_NAME: &str = "bridge0";
+/// The name of the bridge in the namespace.
+pub const BRIDGE_NAME: &str = "bridge0";
 
 impl TestNetwork {
     /// Creates the namespace and the bridge.
@@ -110,7 +111,11 @@ impl TestNetwork {
         self.run_ip(&["link", "set", &format!("tap{index}"), "master", BRIDGE_NAME])
     }
 
-    fn run_ip(&self, arguments: &[&str]) -> Result<()> {
+    /// Runs `ip` in the namespace.
+    ///
+    /// # Errors
+    /// It failed.
+    pub fn run_ip(&self, arguments: &[&str]) -> Result<()> {
         run_ip(&[&["netns", "exec", &self.namespace, "ip"], arguments].concat())
     }
 }

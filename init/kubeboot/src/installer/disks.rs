@@ -126,3 +126,20 @@ impl Drop for MountedEsp {
         let _ = mounts::unmount(&self.0, true);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nvme_controller_is_awaited_until_it_is_live_or_dead() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = SystemRoot::at(folder.path());
+        assert!(!is_nvme_starting(&root));
+        fs::create_dir_all(root.path("/sys/class/nvme/nvme0")).unwrap();
+        for (state, is_starting) in [("connecting\n", true), ("live\n", false), ("dead\n", false)] {
+            fs::write(root.path("/sys/class/nvme/nvme0/state"), state).unwrap();
+            assert_eq!(is_nvme_starting(&root), is_starting, "{state}");
+        }
+    }
+}

@@ -1,19 +1,21 @@
 //! Installs from a stick and from a CD.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use image_builder::cache::hash_file;
 use image_builder::command::capture_output;
 use image_builder::hardware::{DiskBus, Hardware};
 use image_builder::installer::InstallerFormat;
-use image_builder::qemu::BootMethod;
 use model::paths;
 
-use super::server::{STEP_TIMEOUT, Server, create_empty_disk, open_image, pack_installer};
+use super::server::{STEP_TIMEOUT, Server, create_empty_disk, pack_installer};
+use crate::command::run_with_input;
 use crate::disk::{self, MountedVar};
 use crate::machine::Machine as _;
-use crate::machine::dhcp::DhcpServer;
+use crate::machine::dhcp::{DHCP_HOST_NAME, DhcpServer};
 use crate::scenario::{STOP_TIMEOUT, TestEnvironment, check_contains};
 use crate::volumes::{VolumeFormat, create_labelled_disk, create_user_data_volume};
 
@@ -86,7 +88,7 @@ pub(super) fn check_cd(env: &mut TestEnvironment) -> Result<()> {
     let first_boot = running.machine.console().text();
     ensure!(first_boot.contains("certificate authority") && !first_boot.contains("is not used"), "{first_boot}");
     drop(running);
-    let mut blkid = std::process::Command::new("blkid");
+    let mut blkid = Command::new("blkid");
     check_contains(&capture_output(blkid.arg("--probe").arg(&containers), "probe a disk")?, &["kubeboot-runtime"])?;
 
     let mut running = server
@@ -104,20 +106,14 @@ pub(super) fn check_cd(env: &mut TestEnvironment) -> Result<()> {
 
 pub(super) fn check_two_disks(env: &mut TestEnvironment) -> Result<()> {
     let _dhcp = DhcpServer::start(&env.network, 0, &env.folder)?;
-    let (iso, image) = (pack_installer(env, InstallerFormat::Iso, "cd.iso")?, open_image(env)?);
+    let iso = pack_installer(env, InstallerFormat::Iso, "cd.iso")?;
     let mut raid = Server::new(env, 0, DiskBus::Scsi("megasas-gen2"))?;
     // On QEMU's MegaRAID, writes with the flag FUA fail.
     raid.devices.extend(["-global", "scsi-hd.dpofua=off"].map(str::to_owned));
     raid.with_cd(&iso)
         .with_parameters("kubeboot.install.disk=auto kubeboot.role=init kubeboot.name=raid")
         .install(env)?;
-    // OVMF has no driver for this controller.
-    let boot_method = BootMethod::DirectKernel {
-        kernel: image.kernel(),
-        initrd: image.initrd(),
-        command_line: image.command_line()?,
-    };
-    Server { boot_method, ..raid.clone() }.start(env)?.await_configured()?;
+    raid.without_firmware(env)?.start(env)?.await_configured()?;
     check_contains(&read_node(&raid)?, &["\"raid\""])?;
 
     // The firmware starts the image on a stick, which Linux finds long after the installed disk.
@@ -137,4 +133,36 @@ pub(super) fn check_two_disks(env: &mut TestEnvironment) -> Result<()> {
     let server = Server { hardware: Hardware { disk_bus: DiskBus::Virtio, ..raid.hardware }, ..raid.clone() };
     let running = server.with_drive("copy", &copy, true, &["virtio-blk-pci,drive=copy"]).start(env)?;
     running.expect("detach all disks with a copy of this image except one")
+}
+
+/// Gives an eMMC two partitions, as Ironic leaves them: a system, and its config drive.
+fn write_former_system(env: &TestEnvironment, emmc: &std::path::Path) -> Result<()> {
+    const FIRMWARE_BYTES: u64 = 2 << 20;
+    let files = [("openstack/latest/user_data", "#cloud-config\nkubeboot: {name: former}\n")];
+    let drive = fs::read(create_user_data_volume(&env.folder, VolumeFormat::Iso9660, "config-2", &files)?)?;
+    let table = env.folder.join("table.raw");
+    fs::File::create(&table)?.set_len(8 << 20)?;
+    run_with_input(Command::new("sfdisk").arg("-q").arg(&table), b"label: dos\n2048,4096\n6144,4096\n")?;
+    let file = fs::File::options().write(true).open(emmc)?;
+    file.set_len(file.metadata()?.len() + FIRMWARE_BYTES)?;
+    file.write_all_at(&fs::read(&table)?, FIRMWARE_BYTES)?;
+    Ok(file.write_all_at(&drive, FIRMWARE_BYTES + 2048 * 512)?)
+}
+
+pub(super) fn check_emmc(env: &mut TestEnvironment) -> Result<()> {
+    let _dhcp = DhcpServer::start(&env.network, 0, &env.folder)?;
+    let server = Server::new(env, 0, DiskBus::Emmc)?;
+    write_former_system(env, &server.disk)?;
+    let installer = server.with_stick(&pack_installer(env, InstallerFormat::Iso, "stick.iso")?);
+    let installer = installer.with_parameters("kubeboot.install.disk=auto kubeboot.role=init");
+    installer.start(env)?.expect("/dev/mmcblk0 has data: 2 partitions with iso9660")?;
+    let mut running = installer.with_parameters("kubeboot.install.erase=true").start(env)?;
+    // QEMU's eMMC moves less than 4 MB/s, and a gigabyte is written and read back.
+    running.machine.console().wait_for_text("[done] verify the root", 3 * STEP_TIMEOUT)?;
+    running.await_installation()?;
+    server.without_firmware(env)?.start(env)?.await_configured()?;
+    let disk = env.folder.join("user-area.raw");
+    let (from, to) = (format!("if={}", server.disk.display()), format!("of={}", disk.display()));
+    capture_output(Command::new("dd").args([&from, &to, "bs=2M", "skip=1", "conv=sparse"]), "copy an eMMC")?;
+    check_contains(&read_node(&Server { disk, ..server })?, &[DHCP_HOST_NAME])
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule};
 use crate::test_image::TestRelease;
 
+mod lacp;
 mod media;
 mod network;
 mod power_cuts;
@@ -35,6 +36,8 @@ pub const SCENARIOS: &[Scenario] = &[
         media::check_cd,
     ),
     define("Bare metal: two disks with one image never mix, on MegaRAID and as copies", METAL, media::check_two_disks),
+    define("Bare metal: on eMMC, a former system and its settings are erased on request", SLOW, media::check_emmc),
+    define("Bare metal: a bond speaks LACP with Open vSwitch, and outlasts each link", METAL, lacp::check_lacp),
     define("Bare metal: HTTP boot installs, and the prompt asks for an address", METAL, network::check_http_boot),
     define(
         "Bare metal: three machines boot by PXE, form a cluster on a tagged bond, and lose a link",

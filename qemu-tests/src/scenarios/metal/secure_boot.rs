@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -17,7 +17,8 @@ use image_builder::secure_boot::SecureBootKey;
 use image_builder::tools_tree::ToolsTree;
 use model::upgrade::status::ReleaseStatus;
 
-use super::server::{RunningServer, STEP_TIMEOUT, Server, describe_image};
+use super::server::{RunningServer, STEP_TIMEOUT, Server, describe_image, pack_installer};
+use crate::command::BackgroundProcess;
 use crate::disk::{self, MountedVar, run_on_esp};
 use crate::machine::Machine as _;
 use crate::machine::dhcp::DhcpServer;
@@ -26,39 +27,28 @@ use crate::scenarios::admin::{AdminClient, create_ssh_key, read_public_key};
 use crate::scenarios::join::ClusterTokens;
 use crate::wait::{PollOutcome, await_condition, wait_until};
 
-/// An emulated machine needs ten minutes to receive and write an image.
+/// An emulated machine needs ten minutes to receive and write an image, and with its slow clock more to become healthy.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const SIGNED_ISO: &str = "signed.iso";
 
-/// A TPM whose state is in a folder. It ends with the machine that uses it, or on drop.
-struct Tpm(Child);
-
-impl Tpm {
-    /// Returns the TPM, and the server with it.
-    fn attach(env: &TestEnvironment, name: &str, server: &Server) -> Result<(Self, Server)> {
-        let (state, socket) = (env.folder.join(name), env.folder.join("tpm"));
-        fs::create_dir_all(&state)?;
-        let _ = fs::remove_file(&socket);
-        let mut swtpm = ToolsTree::ensure(&Cache::open()?)?.command("swtpm");
-        swtpm.args(["socket", "--tpm2", "--terminate", "--tpmstate"]).arg(format!("dir={}", state.display()));
-        // A socket's path can have only 108 bytes.
-        swtpm.current_dir(&env.folder).args(["--ctrl", "type=unixio,path=tpm"]).stdin(Stdio::null());
-        let tpm = Tpm(swtpm.spawn()?);
-        await_condition("swtpm's socket", || PollOutcome::from_result(fs::metadata(&socket)))?;
-        let chardev = format!("socket,id=tpm,path=/proc/{}/cwd/tpm", tpm.0.id());
-        let mut server = server.clone();
-        server.devices.extend(
-            ["-chardev", &chardev, "-tpmdev", "emulator,id=tpm,chardev=tpm", "-device", "tpm-tis,tpmdev=tpm"]
-                .map(str::to_owned),
-        );
-        Ok((tpm, server))
-    }
-}
-
-impl Drop for Tpm {
-    fn drop(&mut self) {
-        // An error means that it has ended already.
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
+/// Starts a TPM whose state is in the folder `name`, and returns it and the server with it. It ends with the machine.
+fn attach_tpm(env: &TestEnvironment, name: &str, server: &Server) -> Result<(BackgroundProcess, Server)> {
+    let (state, socket) = (env.folder.join(name), env.folder.join("tpm"));
+    fs::create_dir_all(&state)?;
+    let _ = fs::remove_file(&socket);
+    let mut swtpm = ToolsTree::ensure(&Cache::open()?)?.command("swtpm");
+    swtpm.args(["socket", "--tpm2", "--terminate", "--tpmstate"]).arg(format!("dir={}", state.display()));
+    // A socket's path can have only 108 bytes.
+    swtpm.current_dir(&env.folder).args(["--ctrl", "type=unixio,path=tpm"]).stdin(Stdio::null());
+    let tpm = BackgroundProcess(swtpm.spawn()?);
+    await_condition("swtpm's socket", || PollOutcome::from_result(fs::metadata(&socket)))?;
+    let chardev = format!("socket,id=tpm,path=/proc/{}/cwd/tpm", tpm.0.id());
+    let mut server = server.clone();
+    server.devices.extend(
+        ["-chardev", &chardev, "-tpmdev", "emulator,id=tpm,chardev=tpm", "-device", "tpm-tis,tpmdev=tpm"]
+            .map(str::to_owned),
+    );
+    Ok((tpm, server))
 }
 
 /// A founder with Secure Boot and an encrypted `/var`, and what its admin has.
@@ -78,7 +68,7 @@ fn build_image(env: &TestEnvironment, options: &ImageOptions) -> Result<(OsImage
 impl SignedMachine {
     /// Creates a key, installs an image that it has signed, and lets the firmware take the certificate.
     fn install(env: &mut TestEnvironment) -> Result<Self> {
-        let (cache, iso) = (Cache::open()?, env.folder.join("signed.iso"));
+        let (cache, iso) = (Cache::open()?, env.folder.join(SIGNED_ISO));
         let tools = ToolsTree::ensure(&cache)?;
         let request = "req -x509 -newkey rsa:2048 -noenc -days 7300 -subj /CN=kubeboot -keyout db.key -out db.crt";
         run_command(tools.command("openssl").current_dir(&env.folder).args(request.split(' ')), "create a key")?;
@@ -95,7 +85,7 @@ impl SignedMachine {
             read_public_key(&ssh_key)?
         );
         let credentials = vec![("kubeboot.config".to_owned(), settings.into_bytes())];
-        let (_tpm, own) = Tpm::attach(env, "own", &server)?;
+        let (_tpm, own) = attach_tpm(env, "own", &server)?;
         Server { credentials, ..own.with_stick(&iso) }.install(env)?;
         ensure!(MountedVar::mount_read_only(&server.disk).is_err(), "the host can mount /var");
         let machine = SignedMachine { server, options, client: AdminClient::on_network(env, &tokens)?, ssh_key };
@@ -104,8 +94,8 @@ impl SignedMachine {
         enrolling.machine.wait_until_stopped(STEP_TIMEOUT).map(|()| machine)
     }
 
-    fn start(&self, env: &mut TestEnvironment, tpm: &str) -> Result<(Tpm, RunningServer)> {
-        let (tpm, server) = Tpm::attach(env, tpm, &self.server)?;
+    fn start(&self, env: &mut TestEnvironment, tpm: &str) -> Result<(BackgroundProcess, RunningServer)> {
+        let (tpm, server) = attach_tpm(env, tpm, &self.server)?;
         Ok((tpm, server.start(env)?))
     }
 
@@ -134,7 +124,7 @@ pub(super) fn check_upgrade(env: &mut TestEnvironment) -> Result<()> {
     machine.await_answer(&["upgrade", &file.to_string_lossy(), "--hold=5", "--timeout=600"], "os-2")?;
     running.machine.wait_until_stopped(UPGRADE_TIMEOUT)?;
     let (_tpm, mut running) = machine.start(env, "own")?;
-    running.expect("os-2 committed")?;
+    running.machine.console().wait_for_text("os-2 committed", UPGRADE_TIMEOUT)?;
     machine.client.run_ok(&machine.ssh_key, &["rollback"])?;
     running.machine.wait_until_stopped(STEP_TIMEOUT)?;
     let (_tpm, _running) = machine.start(env, "own")?;
@@ -155,6 +145,7 @@ pub(super) fn check_signed_machine(env: &mut TestEnvironment) -> Result<()> {
     drop(running);
 
     check_changed_kernel(env, &machine.server)?;
+    check_reinstallation(env, &machine)?;
     let (_tpm, mut running) = machine.start(env, "other")?;
     running.answer("Recovery key, which is not shown: ", key.trim())?;
     running.expect("this machine's TPM opens it from now on")?;
@@ -163,6 +154,23 @@ pub(super) fn check_signed_machine(env: &mut TestEnvironment) -> Result<()> {
     drop(running);
     let (_tpm, running) = machine.start(env, "other")?;
     running.expect("[done] read the settings")
+}
+
+/// Only an installer of the same signer keeps `/var`. Secure Boot is off here, so both start and read their parameters.
+fn check_reinstallation(env: &mut TestEnvironment, signed: &SignedMachine) -> Result<()> {
+    let server = Server { index: 0, ..Server::new(env, 1, DiskBus::Nvme)? };
+    disk::copy_disk(&signed.server.disk, &server.disk)?;
+    let installer = server.with_parameters("kubeboot.install.disk=auto kubeboot.install.reinstall=2");
+    let refusing = installer.with_stick(&pack_installer(env, InstallerFormat::Iso, "unsigned.iso")?).start(env)?;
+    refusing.machine.console().wait_for_text("is encrypted, and this image is not signed", STEP_TIMEOUT)?;
+    drop(refusing);
+    installer.with_stick(&env.folder.join(SIGNED_ISO)).install(env)?;
+    let (_tpm, server) = attach_tpm(env, "own", &server)?;
+    let running = server.start(env)?;
+    running.await_configured()?;
+    let console = running.machine.console().text();
+    ensure!(!console.contains("certificate authority"), "the node has new keys:\n{console}");
+    Ok(())
 }
 
 /// Changes one letter of the kernel's command line, on a copy of the disk.

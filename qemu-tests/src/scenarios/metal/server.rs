@@ -172,6 +172,13 @@ impl Server {
         self.start(env)?.await_installation()
     }
 
+    /// Starts the image's kernel directly, for a disk whose controller OVMF does not know.
+    pub(crate) fn without_firmware(&self, env: &TestEnvironment) -> Result<Self> {
+        let image = open_image(env)?;
+        let (kernel, initrd, command_line) = (image.kernel(), image.initrd(), image.command_line()?);
+        Ok(Server { boot_method: BootMethod::DirectKernel { kernel, initrd, command_line }, ..self.clone() })
+    }
+
     /// Forgets what the firmware has stored, as a new mainboard would.
     pub(crate) fn clear_firmware(&self) -> Result<()> {
         Ok(fs::remove_file(self.disk.with_extension("variables"))?)
