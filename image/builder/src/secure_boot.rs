@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine as _;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -12,9 +12,6 @@ use tempfile::TempDir;
 use crate::cache::Cache;
 use crate::command::capture_output;
 use crate::tools_tree::ToolsTree;
-
-const FIX: &str =
-    "Fix: openssl req -x509 -newkey rsa:2048 -noenc -days 7300 -subj /CN=kubeboot -keyout db.key -out db.crt";
 
 /// A private key and its certificate, both in PEM.
 #[derive(Debug, Clone)]
@@ -36,19 +33,29 @@ impl SecureBootKey {
     /// # Errors
     /// A file can't be read, or has no key or certificate.
     pub fn open(key: &Path, certificate: &Path) -> Result<Self> {
-        let read =
-            |path: &Path| fs::read_to_string(path).with_context(|| format!("Cannot read {}. {FIX}", path.display()));
-        let key_text = zeroize::Zeroizing::new(read(key)?);
+        let read = |path: &Path| {
+            let bytes = zeroize::Zeroizing::new(fs::read(path).map_err(|error| {
+                let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+                anyhow!(
+                    "Cannot read {}: {error}. Fix: give the full path. docs/secure-boot.md makes a first key",
+                    path.display()
+                )
+            })?);
+            anyhow::Ok(zeroize::Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned()))
+        };
+        let (key_text, text) = (read(key)?, read(certificate)?);
         ensure!(
             key_text.contains("PRIVATE KEY-----") && !key_text.contains("ENCRYPTED"),
-            "{} is no private key in PEM without a passphrase. {FIX}",
+            "{} is no private key in PEM without a passphrase. Fix: name the key, or convert it: openssl pkey -in KEY -out COPY",
             key.display()
         );
-        let text = read(certificate)?;
         let body = text.split("-----BEGIN CERTIFICATE-----").nth(1).and_then(|rest| rest.split('-').next());
         let der =
             body.and_then(|body| base64::engine::general_purpose::STANDARD.decode(body.replace(['\n', '\r'], "")).ok());
-        let der = der.with_context(|| format!("{} is no certificate in PEM. {FIX}", certificate.display()))?;
+        let der = der.with_context(|| {
+            let fix = "name the certificate, or convert it: openssl x509 -inform der -in CERTIFICATE -out COPY";
+            format!("{} is no certificate in PEM. Fix: {fix}", certificate.display())
+        })?;
         Ok(Self {
             key: key.to_owned(),
             certificate: certificate.to_owned(),
@@ -81,7 +88,8 @@ impl SecureBootKey {
         let described = openssl(&["x509", "-noout", "-text", "-pubkey"], staged.certificate())?;
         ensure!(
             described.contains("rsaEncryption") && described.contains("(2048 bit)"),
-            "{} is not for an RSA key of 2048 bits, the only kind that all firmware and TPMs take. {FIX}",
+            "{} is not for an RSA key of 2048 bits, the only kind that all firmware and TPMs take. Fix: make one as \
+             docs/secure-boot.md shows",
             self.certificate.display()
         );
         ensure!(
@@ -124,5 +132,29 @@ impl StagedKey {
             format!("--secureboot-private-key={}", self.key().display()),
             format!("--secureboot-certificate={}", self.certificate().display()),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_file_gets_a_fix_that_replaces_no_key() {
+        let folder = tempfile::tempdir().unwrap();
+        let files: [(&str, &[u8]); 3] = [
+            ("key", b"-----BEGIN PRIVATE KEY-----"),
+            ("pem", b"-----BEGIN CERTIFICATE-----\r\nYWJj\r\n-----END CERTIFICATE-----"),
+            ("der", b"\x30\x82\xff"),
+        ];
+        files.iter().for_each(|(name, contents)| fs::write(folder.path().join(name), contents).unwrap());
+        let open = |key, certificate| SecureBootKey::open(&folder.path().join(key), &folder.path().join(certificate));
+        assert!(open("key", "pem").unwrap().fingerprint.starts_with("ba7816bf"));
+        for (key, certificate, fix) in
+            [("key", "none", "full path"), ("pem", "key", "pkey"), ("key", "der", "-inform der")]
+        {
+            let error = open(key, certificate).unwrap_err().to_string();
+            assert!(error.contains(fix) && !error.contains("-keyout"), "{error}");
+        }
     }
 }
