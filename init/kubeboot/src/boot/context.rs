@@ -444,7 +444,8 @@ fn wait_for_node_address(
 }
 
 fn note_first_failure(reporter: &mut BootReporter, facts: &Facts, settings: &Settings) {
-    if let Some(network) = facts.network.known() {
+    // A card that the settings miss is never switched on, and would seem to have no cable.
+    if let Some(network) = facts.network.known().filter(|_| facts.unapplied_network_files(settings).is_empty()) {
         reporter.note(&network.diagnose_missing_address(settings.cluster.pod_cidr.address.is_ipv4()));
     }
 }

@@ -15,9 +15,12 @@ use crate::sys::root::SystemRoot;
 
 /// A serial line can produce endless noise.
 const MAX_LINES: usize = 1000;
+/// A slip at the question for the disk must not cost the typed settings.
+const MAX_ANSWERS: usize = 3;
 
 pub(super) const HELP: &str = "\n  install [KEY=VALUE]…   choose a disk, and install with these further settings\n  \
     start                    start the system that is installed\n\
+    For example: install role=init admin=\"ssh-ed25519 AAAA… ann\" ip=10.0.0.10::10.0.0.1:24:::none\n\
     To install without a person, give the setting install.disk.";
 
 pub(super) fn start_prompts(root: &SystemRoot, takeover: &Takeover) {
@@ -44,6 +47,7 @@ fn read_commands(root: &SystemRoot, console: &mut Console, takeover: &Takeover) 
                 *lock(takeover) = true;
                 ask_and_start(root, console, takeover)
             }
+            ("install", _) => cancel(console, "each setting is KEY=VALUE, and a value with blanks needs double quotes"),
             _ => {
                 console.print(|_| HELP.to_owned());
                 continue;
@@ -74,9 +78,18 @@ fn inspect_disks(root: &SystemRoot, takeover: &Takeover) -> Result<Vec<InstallDi
 
 fn ask_for_disk<'a>(console: &mut Console, disks: &'a [InstallDisk]) -> Option<&'a InstallDisk> {
     console.print(|_| render_disk_table(disks));
-    let answer = ask(console, "Number of the disk: ");
-    let by_number = answer.parse::<usize>().ok().and_then(|number| disks.get(number.checked_sub(1)?));
-    by_number.or_else(|| disks.iter().find(|disk| disk.path == answer))
+    for _ in 0..MAX_ANSWERS {
+        let answer = Some(ask(console, "Number of the disk: ")).filter(|answer| !answer.is_empty())?;
+        let by_number = answer.parse::<usize>().ok().and_then(|number| disks.get(number.checked_sub(1)?));
+        let disk = by_number.or_else(|| disks.iter().find(|disk| disk.path == answer));
+        let reason = match disk.map(check_usable) {
+            Some(Ok(())) => return disk,
+            Some(Err(error)) => error.to_report().reasons.concat(),
+            None => "that is no number of the list".to_owned(),
+        };
+        console.print(|colors| console_text::format_note(&format!("{reason}. An empty line cancels"), colors));
+    }
+    None
 }
 
 fn ask_and_start(root: &SystemRoot, console: &mut Console, takeover: &Takeover) -> Result<Outcome, ErrorReport> {
@@ -102,8 +115,7 @@ fn ask_and_install(
         read_input(root, console, Some(&typed))?
     };
     let disks = inspect_disks(root, takeover)?;
-    let Some(disk) = ask_for_disk(console, &disks) else { return cancel(console, "that is no number of the list") };
-    check_usable(disk).map_err(|error| error.to_report())?;
+    let Some(disk) = ask_for_disk(console, &disks) else { return cancel(console, "no disk was chosen") };
     let Some(keeps_var) = ask_for_consent(console, disk) else { return cancel(console, "the disk stays as it is") };
     let _guard = lock(takeover);
     if !disks::inspect_disks(root).is_ok_and(|now| now.contains(disk)) {

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use model::console_text::{self, ErrorReport};
 use model::exit::Exit;
+use model::facts::network_config::list_card_names;
 use model::install::{DiskContents, InstallDisk, InstallTarget, InstallerAction, choose_action, render_disk_table};
 use model::settings::founder_keys::check_founder_keys;
 use model::settings::{Origin, SettingError, Settings, Source, validate_inputs};
@@ -35,6 +36,9 @@ const START_DELAY: Duration = Duration::from_secs(15);
 /// The pause after a failed installation, and their number. More would only wear a faulty disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 const MAX_ATTEMPTS: u32 = 3;
+/// Firmware may take `BootNext`, and then drop it. To the installer, that looks like any later boot of the machine.
+const RETURN_HINT: &str =
+    "If the installer comes back instead, remove its medium, or put the disk first in the boot order";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {}
@@ -103,8 +107,10 @@ fn act_unattended(root: &SystemRoot, console: &mut Console, takeover: &Takeover,
         (Ok(InstallerAction::Start(disk)), input) => {
             input.err().iter().for_each(|error| console.print(|colors| error.render(colors)));
             let seconds = START_DELAY.as_secs();
-            let text =
-                format!("kubeboot is installed on {}, and starts in {seconds} s unless you type install", disk.path);
+            let text = format!(
+                "kubeboot is installed on {}, and starts in {seconds} s unless you type install. {RETURN_HINT}",
+                disk.path
+            );
             console.print(|colors| console_text::format_note(&text, colors));
             drop(guard);
             start_prompts();
@@ -149,6 +155,14 @@ fn read_input(root: &SystemRoot, console: &mut Console, typed: Option<&str>) -> 
     let validated = validate_inputs(inputs).map_err(|problems| console_text::build_settings_error(&problems))?;
     validated.warnings.iter().for_each(|warning| console.print(|colors| console_text::format_warning(warning, colors)));
     let settings = validated.settings.clone();
+    if let names @ [_, ..] = &list_card_names(&settings.os.network)[..] {
+        let text = format!(
+            "only the first boot can look for the card {}, and a wrong name needs a new installation with erase. Cards \
+             have names such as eno1. A hardware address is safer: ifname=NAME:ADDRESS",
+            names.join(" and ")
+        );
+        console.print(|colors| console_text::format_note(&text, colors));
+    }
     if is_complete {
         check_founder_keys(&validated)?;
         check_role(&EffectiveConfig::for_new_machine(validated)).map_err(|error| error.report)?;
@@ -158,9 +172,6 @@ fn read_input(root: &SystemRoot, console: &mut Console, typed: Option<&str>) -> 
 
 fn install(root: &SystemRoot, console: &mut Console, target: InstallTarget<'_>, input: &InstallerInput) -> Outcome {
     let (start, path) = (clock::monotonic(), &target.disk.path);
-    let action =
-        if target.keeps_var { "its /var is kept, with the settings that it has" } else { "all of it is erased" };
-    console.print(|colors| console_text::format_note(&format!("installing on {path}: {action}"), colors));
     let installed = match write::write_system(root, console, target, input) {
         Ok(installed) => installed,
         Err(error) => return report(console, &error, Outcome::WriteFailed),
@@ -171,6 +182,8 @@ fn install(root: &SystemRoot, console: &mut Console, target: InstallTarget<'_>, 
     }
     let (step, took) = (format!("install kubeboot on {path}"), clock::monotonic().saturating_sub(start));
     console.print(|colors| console_text::format_step(StepOutcome::Done, &step, took, colors));
+    console
+        .print(|colors| console_text::format_note(&format!("the machine restarts from {path}. {RETURN_HINT}"), colors));
     firmware::reboot().map_or_else(|error| report(console, &error, Outcome::Waiting), |()| Outcome::Rebooting)
 }
 

@@ -45,6 +45,9 @@ pub(super) fn write_system(
     let keeps_var = kept.is_some();
     let encrypts = input.settings.install.encrypt == Some(true) && !keeps_var;
     encrypts.then(|| check_encryption(root)).transpose()?;
+    let action =
+        if target.keeps_var { "its /var is kept, with the settings that it has" } else { "all of it is erased" };
+    console.print(|colors| console_text::format_note(&format!("installing on {}: {action}", target.disk.path), colors));
     let payload = Payload::open(root).map_err(report_unchanged)?;
     let options = stage_var(root, input, encrypts).context(STAGING).map_err(report_unchanged)?;
     let mut last = clock::monotonic();

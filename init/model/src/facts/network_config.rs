@@ -57,6 +57,12 @@ pub(super) fn is_for_lower_interface(file: &NetworkdFile) -> bool {
         && parse_lines(file).all(|(_, key, value)| key != "Address" && (key != "DHCP" || value == "no"))
 }
 
+/// Lists the cards that these files need under one exact name.
+pub fn list_card_names(files: &[NetworkdFile]) -> Vec<&str> {
+    let conditions = files.iter().filter(|file| !is_for_virtual_interface(file)).flat_map(read_match_section);
+    conditions.filter(|(key, name)| *key == "Name" && !name.contains(['*', '?'])).map(|(_, name)| name).collect()
+}
+
 /// Static addresses with their prefixes, as text.
 pub fn list_static_addresses(files: &[NetworkdFile]) -> Vec<&str> {
     let lines = files.iter().flat_map(parse_lines);

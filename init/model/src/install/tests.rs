@@ -91,6 +91,14 @@ fn no_setting_erases_the_other_disks_of_a_node() {
 }
 
 #[test]
+fn only_exact_names_of_cards_are_left_unchecked() {
+    let line = b"kubeboot.role=init ifname=a:02:00:00:00:00:01 bond=bond0:a,eth0,en* vlan=vlan10:bond0 ip=dhcp";
+    let sources = crate::sources::RawSources { command_line: line.to_vec().into(), ..Default::default() };
+    let settings = crate::sources::check_sources(&sources).unwrap().settings;
+    assert_eq!(crate::facts::network_config::list_card_names(&settings.os.network), ["eth0"]);
+}
+
+#[test]
 fn small_disk_is_passed_over_or_named() {
     let disks = [make_disk("a", 4 * GB, DiskContents::Empty), make_disk("b", 8 * GB, DiskContents::Empty)];
     assert_eq!(select_disk(&disks, "auto"), Ok(&disks[1]));

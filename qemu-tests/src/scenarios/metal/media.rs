@@ -49,7 +49,11 @@ pub(super) fn check_stick(env: &mut TestEnvironment) -> Result<()> {
     )?;
     running.answer("Number of the disk: ", "/dev/nvme0n1")?;
     running.answer("all data on /dev/nvme0n1: ", "yes")?;
-    running.answer("installer> ", "install role=init name=typed")?;
+    running.answer("installer> ", "install role=init admin=ssh-ed25519 AAAA ann")?;
+    running.expect("a value with blanks needs double quotes")?;
+    running.answer("installer> ", "install role=init name=typed ip=10.77.0.44::10.77.0.1:24:::none")?;
+    running.answer("Number of the disk: ", "7")?;
+    running.expect("that is no number of the list")?;
     let find_empty =
         |text: &str| text.lines().rfind(|line| line.ends_with("(empty)"))?.split_whitespace().next().map(str::to_owned);
     let number = running.machine.console().wait_for("an empty disk", STEP_TIMEOUT, find_empty)?;
@@ -67,7 +71,7 @@ pub(super) fn check_stick(env: &mut TestEnvironment) -> Result<()> {
     // Serial-over-LAN on the second port.
     running.machine.report().wait_for_text(" files for Kubernetes ", STEP_TIMEOUT)?;
     drop(running);
-    check_contains(&read_node(&server)?, &["\"typed\""])?;
+    check_contains(&read_node(&server)?, &["\"typed\"", "\"10.77.0.44\""])?;
     ensure!(describe_disk(&foreign)? == before, "the foreign disk was written");
     Ok(())
 }
