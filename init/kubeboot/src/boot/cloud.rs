@@ -114,8 +114,8 @@ fn retry_step<T>(
     systemd::notify_status(&format!("waiting to {step}"));
     let start = clock::monotonic();
     let fix = "check the machine's user-data, and that its network has DHCP and reaches the metadata service,";
-    let value = wait::wait_until(step, timeouts.retries, timeouts.pause, || attempt().map_err(|it| it.to_string()))
-        .map_err(|timeout| build_error(step, timeout.last_seen, fix))?;
+    let value = wait::wait_until(step, timeouts.retries, timeouts.pause, attempt)
+        .map_err(|timeout| build_error(step, timeout.last_seen.to_string(), fix))?;
     reporter.report_step(step, StepOutcome::Done, clock::monotonic().saturating_sub(start));
     Ok(value)
 }

@@ -38,7 +38,7 @@ pub fn download_remote_files(
         limit = RETRY_TIMEOUT;
     }
     for file in &inputs.remote_files {
-        let download = || sources::download_file(root, file).map_err(|error| error.to_string());
+        let download = || sources::download_file(root, file);
         let body = wait::wait_until("a download", limit, RETRY_PAUSE, download).map_err(|timeout| CommandError {
             exit: Exit::Failure,
             report: ErrorReport {

@@ -65,9 +65,9 @@ pub(super) fn fetch_overlay(root: &SystemRoot, reporter: &mut BootReporter, name
     fetch().inspect_err(|error| reporter.note(&format!("the cluster's settings come later: {error}"))).unwrap_or(false)
 }
 
-fn read_rollout(root: &SystemRoot) -> Result<Option<(ApiClient, SettingsRollout)>, String> {
+fn read_rollout(root: &SystemRoot) -> Result<Option<(ApiClient, SettingsRollout)>, HostError> {
     use model::cluster_upgrade::object::{PATH, UpgradeObject};
-    let mut last_error = "none is known".to_owned();
+    let mut last_error = HostError::unexpected("none is known");
     for server in etcd::read_api_servers(root) {
         let ask = |api: ApiClient| Ok::<_, ApiError>((api.get_with_timeout(PATH, REQUEST_TIMEOUT)?, api));
         match ApiClient::from_kubeconfig_with_server(&root.path(KUBELET_PATH), server).and_then(ask) {
@@ -76,7 +76,7 @@ fn read_rollout(root: &SystemRoot) -> Result<Option<(ApiClient, SettingsRollout)
             }
             // A new cluster has neither the object nor the role by which nodes read it.
             Err(error) if matches!(error.status(), Some(403 | 404)) => return Ok(None),
-            Err(error) => last_error = error.to_string(),
+            Err(error) => last_error = error.into(),
         }
     }
     Err(last_error)

@@ -30,7 +30,7 @@ impl Payload {
         let (folder, device) = (root.path(FOLDER), root.path("/dev/disk/by-label").join(&manifest.volume_label));
         if !files::exists(&folder.join(ESP_FOLDER)) {
             files::create_directory(&folder, 0o755)?;
-            let mount = || mounts::mount_untrusted(&device, &folder, &[("iso9660", None)]).map_err(|it| it.to_string());
+            let mount = || mounts::mount_untrusted(&device, &folder, &[("iso9660", None)]).map_err(HostError::from);
             let medium = format!("the installer's medium, with the label {}", manifest.volume_label);
             wait::wait_until(&medium, MEDIUM_TIMEOUT, Duration::from_millis(500), mount)?;
         }

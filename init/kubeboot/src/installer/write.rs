@@ -115,9 +115,11 @@ fn create_partitions(target: InstallTarget<'_>, options: &[String]) -> Result<In
         disk.path == path && disk.find_partition(ESP_LABEL).is_some_and(|esp| Some(&esp.uuid) != old_esp)
     };
     let find_disk = || {
-        process::run_program("udevadm", &["settle"], TOOL_TIMEOUT).map_err(|error| error.to_string())?;
-        let disks = disks::list_disks().map_err(|error| error.to_string())?;
-        disks.into_iter().find(is_new).ok_or_else(|| "Linux still shows the old ones".to_owned())
+        process::run_program("udevadm", &["settle"], TOOL_TIMEOUT)?;
+        disks::list_disks()?
+            .into_iter()
+            .find(is_new)
+            .ok_or_else(|| HostError::unexpected("Linux still shows the old ones"))
     };
     Ok(wait::wait_until("the new partitions", TOOL_TIMEOUT, Duration::from_millis(200), find_disk)?)
 }

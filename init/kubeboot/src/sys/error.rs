@@ -16,7 +16,7 @@ pub enum HostError {
     #[error(transparent)]
     Process(#[from] ProcessError),
     #[error(transparent)]
-    Timeout(#[from] TimeoutError),
+    Timeout(Box<TimeoutError<HostError>>),
     /// The error of another module, which has a `From` beside its type.
     #[error("{error}")]
     Classified { cause: ErrorCause, error: Box<dyn Error + Send + Sync> },
@@ -67,15 +67,18 @@ impl HostError {
         HostError::Advice { error: Box::new(self), advice: advice.to_string() }
     }
 
-    /// Returns the cause, however many operations wrap it. Of several attempts, the last one counts.
+    /// Returns the cause, however many operations wrap it. Of several attempts, the last one counts, also in a wait.
     pub fn root_cause(&self) -> ErrorCause {
         match self {
             HostError::Context { error, .. } | HostError::Advice { error, .. } => error.root_cause(),
             HostError::Several(errors) => errors.last().map_or(ErrorCause::Other, HostError::root_cause),
             HostError::Classified { cause, .. } => *cause,
             HostError::Io(error) | HostError::Process(ProcessError::Start(_, error)) => ErrorCause::of(error),
-            HostError::Timeout(_)
-            | HostError::Process(ProcessError::TimedOut(..) | ProcessError::OutputHeldOpen(..)) => ErrorCause::TimedOut,
+            HostError::Timeout(timeout) => match timeout.last_seen.root_cause() {
+                ErrorCause::Other => ErrorCause::TimedOut,
+                cause => cause,
+            },
+            HostError::Process(ProcessError::TimedOut(..) | ProcessError::OutputHeldOpen(..)) => ErrorCause::TimedOut,
             _ => ErrorCause::Other,
         }
     }
@@ -92,6 +95,18 @@ impl PartialEq for HostError {
 impl From<Errno> for HostError {
     fn from(errno: Errno) -> Self {
         HostError::Io(errno.into())
+    }
+}
+
+impl From<TimeoutError<HostError>> for HostError {
+    fn from(timeout: TimeoutError<HostError>) -> Self {
+        HostError::Timeout(Box::new(timeout))
+    }
+}
+
+impl From<TimeoutError> for HostError {
+    fn from(TimeoutError { condition, waited, last_seen }: TimeoutError) -> Self {
+        TimeoutError { condition, waited, last_seen: HostError::unexpected(last_seen) }.into()
     }
 }
 
@@ -150,6 +165,7 @@ mod tests {
 
     use crate::api_client::fake_server::{create_authority, create_client};
     use crate::sys::error::*;
+    use crate::sys::wait::wait_until;
 
     #[test]
     fn cause_survives_context_and_advice() {
@@ -158,6 +174,16 @@ mod tests {
         assert_eq!(error.to_string(), "boot: write a: No space left on device (os error 28). It is unchanged");
         assert_eq!(error.root_cause(), ErrorCause::DiskFull);
         assert_eq!(HostError::unexpected(error.to_string()).root_cause(), ErrorCause::Other, "a sentence is no cause");
+    }
+
+    #[test]
+    fn disk_fault_keeps_its_fix_through_a_wait() {
+        let read = || Err::<(), _>(Errno::EIO).context("read sda");
+        let error = HostError::from(wait_until("the disk", Duration::ZERO, Duration::ZERO, read).unwrap_err());
+        assert!(error.to_string().contains(" s for the disk; last seen: read sda: "), "{error}");
+        assert_eq!(error.root_cause().suggest_fix(), Some("replace the disk: it reports input/output errors"));
+        let absent = wait_until("the disk", Duration::ZERO, Duration::ZERO, || Err::<(), _>("none".to_owned()));
+        assert_eq!(HostError::from(absent.unwrap_err()).root_cause(), ErrorCause::TimedOut);
     }
 
     #[test]

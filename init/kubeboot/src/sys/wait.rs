@@ -1,37 +1,28 @@
 //! Waits for conditions, always with a deadline and never for a fixed time.
 
-use std::fmt;
 use std::time::Duration;
 
 use crate::sys::clock;
 
 /// A condition did not become true in time.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TimeoutError {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("waited {:.1} s for {condition}; last seen: {last_seen}", waited.as_secs_f64())]
+pub struct TimeoutError<E = String> {
     /// The condition, as a noun phrase.
     pub condition: String,
     /// How long the wait took.
     pub waited: Duration,
-    /// The last observed state.
-    pub last_seen: String,
+    /// The error of the last attempt, or a sentence about the last observed state.
+    pub last_seen: E,
 }
 
-impl fmt::Display for TimeoutError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TimeoutError { condition, waited, last_seen } = self;
-        write!(f, "waited {:.1} s for {condition}; last seen: {last_seen}", waited.as_secs_f64())
-    }
-}
-
-impl std::error::Error for TimeoutError {}
-
-/// Calls `probe` every `pause` until it returns `Ok`, for at most `limit`. An `Err` describes the observed state.
-pub fn wait_until<T>(
+/// Calls `probe` every `pause` until it returns `Ok`, for at most `limit`. The timeout keeps the last `Err`.
+pub fn wait_until<T, E>(
     condition: &str,
     limit: Duration,
     pause: Duration,
-    mut probe: impl FnMut() -> Result<T, String>,
-) -> Result<T, TimeoutError> {
+    mut probe: impl FnMut() -> Result<T, E>,
+) -> Result<T, TimeoutError<E>> {
     let start = clock::monotonic();
     loop {
         let last_seen = match probe() {
@@ -111,7 +102,7 @@ mod tests {
 
     #[test]
     fn timeout_error_names_condition_and_last_observation() {
-        let error = wait_until::<()>("the moon", Duration::ZERO, Duration::ZERO, || Err("clouds".into())).unwrap_err();
+        let error = wait_until("the moon", Duration::ZERO, Duration::ZERO, || Err::<(), _>("clouds")).unwrap_err();
         assert!(error.to_string().ends_with("s for the moon; last seen: clouds"), "{error}");
     }
 }

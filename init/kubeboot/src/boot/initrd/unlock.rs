@@ -75,8 +75,8 @@ fn unlock_by_tpm(initrd: &SystemRoot, device: &str) -> Result<(), HostError> {
     // The signature is for the kernel image and this word.
     run("/usr/lib/systemd/systemd-pcrextend", &["enter-initrd"])?;
     let options = format!("luks,tpm2-device=auto,tpm2-signature={SIGNATURE}");
-    let open = || attach(device, "-", &options).map_err(|error| error.to_string());
-    wait::wait_until("the TPM", TPM_TIMEOUT, TPM_TIMEOUT / 4, open).map_err(|it| HostError::unexpected(it.last_seen))
+    let open = || attach(device, "-", &options);
+    wait::wait_until("the TPM", TPM_TIMEOUT, TPM_TIMEOUT / 4, open).map_err(|timeout| timeout.last_seen)
 }
 
 /// Replaces the key of the earlier TPM. That is wiped first, because systemd-cryptenroll adds no second key with the same

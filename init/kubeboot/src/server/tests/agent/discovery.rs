@@ -31,9 +31,9 @@ impl QuerySocket {
             queries.push(DiscoveryQuery::new(key, random::generate_bytes()));
             self.send(&queries[queries.len() - 1].message());
             let mut answer = [0; MESSAGE_LENGTH + 1];
-            let (length, _) = self.0.recv_from(&mut answer).map_err(|error| error.to_string())?;
+            let (length, _) = self.0.recv_from(&mut answer)?;
             let decoded = queries.iter().find_map(|query| query.open_answer(&answer[..length]));
-            decoded.ok_or_else(|| panic!("an answer to another packet arrived first"))
+            Ok::<_, std::io::Error>(decoded.expect("an answer to another packet arrived first"))
         });
         result.unwrap_or_else(|error| panic!("{error}"))
     }
