@@ -79,9 +79,8 @@ pub(crate) fn extract_files(image: &OsImage, version: u32, folder: &Path) -> Res
         let mut bytes = vec![0; length as usize];
         disk.read_exact_at(&mut bytes, offset).map(|()| bytes)
     };
-    let header = gpt::parse_header(&read(SECTOR_SIZE, SECTOR_SIZE)?).map_err(anyhow::Error::msg)?;
-    let table = gpt::parse_partitions(&header, &read(header.list_lba * SECTOR_SIZE, header.list_length as u64)?);
-    let table = table.map_err(anyhow::Error::msg)?;
+    let header = gpt::parse_header(&read(SECTOR_SIZE, SECTOR_SIZE)?)?;
+    let table = gpt::parse_partitions(&header, &read(header.list_lba * SECTOR_SIZE, header.list_length as u64)?)?;
     let root_hash = command_line.split(' ').find_map(|word| word.strip_prefix("roothash=")?.split_at_checked(32));
     let uuids: [&str; 2] = root_hash.context("its kernel command line has no root hash")?.into();
     let (zeroes, mut extracted) = (vec![0; MEBIBYTE as usize], Vec::new());

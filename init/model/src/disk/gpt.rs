@@ -2,14 +2,29 @@
 //! the labels of partitions created since it read the table, and at the first boot the partition for `/var` is one of
 //! those.
 
-use flate2::Crc;
+use std::io::Cursor;
 
-/// The length of the header, in bytes.
-pub const HEADER_LENGTH: usize = 92;
+use gptman::{GPTHeader, GPTPartitionEntry};
+
 /// The longest partition list that is read, in bytes. It usually has 16 KiB.
-const MAX_LIST_LENGTH: u64 = 1 << 20;
-/// The minimum length of a partition's entry, in bytes.
-const MIN_ENTRY_LENGTH: usize = 128;
+const MAX_LIST_LENGTH: u32 = 1 << 20;
+/// The length of a partition's entry, in bytes. Linux ignores a table with another one.
+const ENTRY_LENGTH: u32 = 128;
+
+/// What is wrong with a table.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GptError {
+    #[error("expected a GUID partition table, found none")]
+    Missing,
+    #[error("the checksum of its header is wrong")]
+    HeaderChecksum,
+    #[error("expected a header of revision 1.0 with 92 bytes, found another")]
+    UnknownHeader,
+    #[error("its header lists {count} partitions of {length} bytes")]
+    ListSize { count: u32, length: u32 },
+    #[error("the checksum of its list of partitions is wrong")]
+    ListChecksum,
+}
 
 /// The table's header, which locates the partition list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,8 +33,7 @@ pub struct GptHeader {
     pub list_lba: u64,
     /// The length of the partition list, in bytes.
     pub list_length: usize,
-    entry_length: usize,
-    list_checksum: u32,
+    fields: GPTHeader,
 }
 
 /// A partition in the table.
@@ -33,92 +47,48 @@ pub struct GptPartition {
     pub label: String,
 }
 
-/// Parses the header, which is the disk's second block.
-///
-/// # Errors
-/// A description of what is wrong with the header.
-pub fn parse_header(block: &[u8]) -> Result<GptHeader, String> {
-    if block.len() < HEADER_LENGTH || block[..8] != *b"EFI PART" {
-        return Err("expected a GUID partition table, found none".to_owned());
+/// Parses the header, which is the disk's second block. Like the kernel, it does not fall back on the backup.
+pub fn parse_header(block: &[u8]) -> Result<GptHeader, GptError> {
+    let fields = GPTHeader::read_from(&mut pad_bytes(block)).map_err(|error| match error {
+        gptman::Error::InvalidSignature => GptError::Missing,
+        gptman::Error::InvalidChecksum(..) => GptError::HeaderChecksum,
+        _ => GptError::UnknownHeader,
+    })?;
+    // gptman allocates room for any count, and panics on entries of another length.
+    let (count, length) = (fields.number_of_partition_entries, fields.size_of_partition_entry);
+    if length != ENTRY_LENGTH || count > MAX_LIST_LENGTH / ENTRY_LENGTH {
+        return Err(GptError::ListSize { count, length });
     }
-    let length = read_u32(block, 12) as usize;
-    let Some(bytes) = block.get(..length).filter(|bytes| bytes.len() >= HEADER_LENGTH) else {
-        return Err(format!("its header says that it has {length} bytes"));
-    };
-    // The checksum covers the header with the checksum field set to zero.
-    let bytes = [&bytes[..16], &[0; 4], &bytes[20..]].concat();
-    if calculate_checksum(&bytes) != read_u32(block, 16) {
-        return Err("the checksum of its header is wrong".to_owned());
-    }
-    let (entry_count, entry_length) = (read_u32(block, 80), read_u32(block, 84));
-    let total = u64::from(entry_count) * u64::from(entry_length);
-    let (Ok(entry_length), Ok(list_length), true) =
-        (usize::try_from(entry_length), usize::try_from(total), total <= MAX_LIST_LENGTH)
-    else {
-        return Err(format!("its header lists {entry_count} partitions of {entry_length} bytes"));
-    };
-    if entry_length < MIN_ENTRY_LENGTH {
-        return Err(format!("its entries have {entry_length} bytes, expected at least {MIN_ENTRY_LENGTH}"));
-    }
-    Ok(GptHeader { list_lba: read_u64(block, 72), list_length, entry_length, list_checksum: read_u32(block, 88) })
+    Ok(GptHeader { list_lba: fields.partition_entry_lba, list_length: (count * length) as usize, fields })
 }
 
 /// Parses the partition list.
-///
-/// # Errors
-/// A description of what is wrong with the list.
-pub fn parse_partitions(header: &GptHeader, list: &[u8]) -> Result<Vec<GptPartition>, String> {
-    if list.len() != header.list_length || calculate_checksum(list) != header.list_checksum {
-        return Err("the checksum of its list of partitions is wrong".to_owned());
-    }
-    let used = (1..).zip(list.chunks_exact(header.entry_length)).filter(|(_, entry)| entry[..16] != [0; 16]);
+pub fn parse_partitions(header: &GptHeader, list: &[u8]) -> Result<Vec<GptPartition>, GptError> {
+    // With blocks of 0 bytes, gptman looks for the list at the start, whatever block the header names.
+    let entries = header.fields.read_partitions(&mut pad_bytes(list), 0).ok();
+    let entries = entries.filter(|_| list.len() == header.list_length).ok_or(GptError::ListChecksum)?;
+    let used = (1..).zip(entries).filter(|(_, entry)| entry.is_used());
     Ok(used
-        .map(|(number, entry)| GptPartition { number, first_lba: read_u64(entry, 32), label: parse_label(entry) })
+        .map(|(number, it)| GptPartition { number, first_lba: it.starting_lba, label: it.partition_name.to_string() })
         .collect())
 }
 
-/// Decodes a partition's label, which is UTF-16 and ends at the first zero.
-fn parse_label(entry: &[u8]) -> String {
-    let units = entry[56..MIN_ENTRY_LENGTH].chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]]));
-    char::decode_utf16(units.take_while(|unit| *unit != 0))
-        .map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER))
-        .collect()
-}
-
-fn calculate_checksum(bytes: &[u8]) -> u32 {
-    let mut crc = Crc::new();
-    crc.update(bytes);
-    crc.sum()
-}
-
-fn read_u32(bytes: &[u8], offset: usize) -> u32 {
-    bytes[offset..offset + 4].iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
-}
-
-fn read_u64(bytes: &[u8], offset: usize) -> u64 {
-    bytes[offset..offset + 8].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+/// gptman reads as many bytes as its types take in memory, which is more than they take on the disk.
+fn pad_bytes(bytes: &[u8]) -> Cursor<Vec<u8>> {
+    Cursor::new([bytes, &[0; size_of::<GPTPartitionEntry>()]].concat())
 }
 
 /// Builds a table for tests and returns its header and partition list.
 #[cfg(any(test, feature = "sample"))]
 pub fn build_sample_table(partitions: &[(u32, u64, &str)]) -> (Vec<u8>, Vec<u8>) {
-    let mut list = vec![0; 128 * MIN_ENTRY_LENGTH];
+    let (mut disk, mut entries) = (Cursor::new(vec![0; 128 * 512]), vec![GPTPartitionEntry::empty(); 128]);
     for (number, first_lba, label) in partitions {
-        let entry = &mut list[MIN_ENTRY_LENGTH * (*number as usize - 1)..][..MIN_ENTRY_LENGTH];
-        entry[..16].fill(7);
-        entry[32..40].copy_from_slice(&first_lba.to_le_bytes());
-        let label: Vec<u8> = label.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        entry[56..56 + label.len()].copy_from_slice(&label);
+        let entry = &mut entries[*number as usize - 1];
+        (entry.partition_type_guid, entry.starting_lba, entry.partition_name) = ([7; 16], *first_lba, (*label).into());
     }
-    let mut block = vec![0; 512];
-    block[..8].copy_from_slice(b"EFI PART");
-    let list_checksum = calculate_checksum(&list);
-    for (offset, value) in [(12, HEADER_LENGTH as u32), (72, 2), (80, 128), (84, 128), (88, list_checksum)] {
-        block[offset..offset + 4].copy_from_slice(&value.to_le_bytes());
-    }
-    let checksum = calculate_checksum(&block[..HEADER_LENGTH]);
-    block[16..20].copy_from_slice(&checksum.to_le_bytes());
-    (block, list)
+    let header = GPTHeader::new_from(&mut disk, 512, [0; 16]);
+    header.and_then(|mut header| header.write_into(&mut disk, 512, &entries)).expect("the table fits");
+    (disk.get_ref()[512..1024].to_vec(), disk.get_ref()[1024..34 * 512].to_vec())
 }
 
 #[cfg(test)]
@@ -126,6 +96,14 @@ mod tests {
     use proptest::prelude::*;
 
     use crate::disk::gpt::*;
+
+    const HEADER_LENGTH: usize = 92;
+
+    fn calculate_checksum(bytes: &[u8]) -> u32 {
+        let mut crc = flate2::Crc::new();
+        crc.update(bytes);
+        crc.sum()
+    }
 
     /// The table that sfdisk wrote for one partition, `start=2048, size=2048, name=kubeboot-var`: the header, and the
     /// only entry that is not all zeros.
@@ -144,7 +122,7 @@ mod tests {
             (0..text.len()).step_by(2).map(digits).collect::<Vec<u8>>()
         });
         let header = parse_header(&block).unwrap();
-        let list = [entry, vec![0; header.list_length - MIN_ENTRY_LENGTH]].concat();
+        let list = [entry, vec![0; header.list_length - ENTRY_LENGTH as usize]].concat();
         let only = GptPartition { number: 1, first_lba: 2048, label: "kubeboot-var".into() };
         assert_eq!((header.list_lba, parse_partitions(&header, &list)), (2, Ok(vec![only])));
     }
@@ -173,7 +151,36 @@ mod tests {
             changed[at] ^= 0x40;
             assert!(parse_partitions(&header, &changed).is_err(), "{at}");
         }
-        assert!(parse_partitions(&header, &list[..MIN_ENTRY_LENGTH]).is_err());
+        assert!(parse_partitions(&header, &list[..ENTRY_LENGTH as usize]).is_err());
+    }
+
+    #[test]
+    fn hostile_header_with_a_right_checksum_is_bounded() {
+        let (block, list) = build_sample_table(&[(1, 2048, "x")]);
+        let parse_with = |at: usize, value: &[u8]| {
+            let mut block = block.clone();
+            block[at..at + value.len()].copy_from_slice(value);
+            block[16..20].fill(0);
+            let sum = calculate_checksum(&block[..HEADER_LENGTH]);
+            block[16..20].copy_from_slice(&sum.to_le_bytes());
+            parse_header(&block).and_then(|header| parse_partitions(&header, &list)).map(|found| found.len())
+        };
+        for (count, length) in [(u32::MAX, 128), (8193, 128), (128, 0), (64, 256), (128, u32::MAX), (1 << 25, 128)] {
+            let sizes = [u32::to_le_bytes(count), u32::to_le_bytes(length)].concat();
+            assert_eq!(parse_with(80, &sizes), Err(GptError::ListSize { count, length }));
+        }
+        for count in [0u32, 127, 8192] {
+            assert_eq!(parse_with(80, &count.to_le_bytes()), Err(GptError::ListChecksum));
+        }
+        assert_eq!(parse_with(12, &u32::MAX.to_le_bytes()), Err(GptError::UnknownHeader));
+        assert_eq!(parse_with(72, &u64::MAX.to_le_bytes()), Ok(1), "the list's block overflows no offset");
+        assert_eq!(parse_with(32, &u64::MAX.to_le_bytes()), Ok(1), "the backup is not needed");
+    }
+
+    #[test]
+    fn fuzz_seed_is_a_valid_table() {
+        let (block, list) = include_bytes!("../../../fuzz/seeds/gpt/four-entries").split_at(HEADER_LENGTH);
+        assert_eq!(parse_partitions(&parse_header(block).unwrap(), list).unwrap()[1].label, "kubeboot-var");
     }
 
     proptest! {
@@ -189,7 +196,7 @@ mod tests {
             let sum = calculate_checksum(&block[..end]);
             block[16..20].copy_from_slice(&sum.to_le_bytes());
             if let Ok(header) = parse_header(&block) {
-                prop_assert!(header.list_length as u64 <= MAX_LIST_LENGTH);
+                prop_assert!(header.list_length <= MAX_LIST_LENGTH as usize);
                 let _ = parse_partitions(&header, &list);
             }
         }
