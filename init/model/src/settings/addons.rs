@@ -102,6 +102,18 @@ pub fn find_address_conflict(settings: &Settings, nodes: &[(&str, IpAddr)]) -> O
     None
 }
 
+/// The add-on that every release has.
+pub const COREDNS: &str = "coredns";
+/// The add-on that enforces NetworkPolicy.
+pub const POLICIES: &str = "policies";
+/// The names that the setting `addons` takes.
+pub const LISTED_ADDONS: [&str; 4] = [COREDNS, POLICIES, "storage", "metrics"];
+
+/// Returns the value of `addons` for a new cluster. A network plugin of the user's enforces policies by itself.
+pub fn list_default_addons(has_builtin_network: bool) -> Vec<String> {
+    LISTED_ADDONS.into_iter().filter(|name| has_builtin_network || *name != POLICIES).map(str::to_owned).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use crate::settings::addons::*;

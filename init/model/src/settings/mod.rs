@@ -132,7 +132,7 @@ impl Default for Settings {
             proxy_mode: KubeProxyMode::Nftables,
             registry: RegistrySettings::default(),
             egress: EgressSettings::default(),
-            addons: crate::kubernetes::addons::list_default_addons(true),
+            addons: crate::settings::addons::list_default_addons(true),
             addon_values: addons::AddOnSettings::default(),
             programs: programs::ProgramSettings::default(),
             install: crate::install::InstallSettings::default(),

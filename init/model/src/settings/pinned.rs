@@ -6,9 +6,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::kubernetes::addons::coredns;
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
+use crate::settings::addons::COREDNS;
 use crate::settings::{Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input, syntax};
 use crate::sources::network::is_same_network;
 
@@ -50,7 +50,7 @@ impl PinnedSettings {
     /// Formats the settings as they are written to disk.
     pub fn to_json(&self) -> String {
         let mut stored = StoredSettings { pinned: self.clone(), later_addons: Vec::new() };
-        stored.later_addons = stored.pinned.settings.addons.extract_if(.., |name| name != coredns::NAME).collect();
+        stored.later_addons = stored.pinned.settings.addons.extract_if(.., |name| name != COREDNS).collect();
         let mut text = serde_json::to_string_pretty(&stored).expect("settings are plain data with text keys");
         text.push('\n');
         text

@@ -12,7 +12,7 @@ use crate::paths;
 use crate::settings::Settings;
 
 /// Its name in the setting `addons`.
-pub const NAME: &str = "coredns";
+pub const NAME: &str = crate::settings::addons::COREDNS;
 
 /// The admin's ConfigMap, and where the pods have its files. k3s and AKS have the same name and the same endings.
 const CUSTOM_CONFIG_MAP: &str = "coredns-custom";

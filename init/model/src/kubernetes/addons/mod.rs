@@ -100,12 +100,6 @@ pub fn find_addon(name: &str) -> Option<&'static AddOnDefinition> {
     ADDONS.iter().find(|addon| addon.name == name)
 }
 
-/// Returns the value of `addons` for a new cluster. A network plugin of the user's enforces policies by itself.
-pub fn list_default_addons(has_builtin_network: bool) -> Vec<String> {
-    let listed = ADDONS.iter().filter(|addon| addon.switch == Switch::Listed).map(|addon| addon.name);
-    listed.filter(|name| has_builtin_network || *name != policies::NAME).map(str::to_owned).collect()
-}
-
 /// Whether this release has the add-on. Any other name comes from a newer kubeboot.
 pub fn is_known_addon(name: &str) -> bool {
     name == rbac::NAME || find_addon(name).is_some()
@@ -174,6 +168,12 @@ pub fn build_control_plane_labels(settings: &Settings) -> BTreeMap<String, Strin
 mod tests {
     use crate::kubernetes::addons::*;
     use crate::kubernetes::{sample, yaml};
+
+    #[test]
+    fn settings_take_the_names_of_the_listed_addons() {
+        let listed = ADDONS.iter().filter(|addon| addon.switch == Switch::Listed).map(|addon| addon.name);
+        assert_eq!(Vec::from_iter(listed), crate::settings::addons::LISTED_ADDONS);
+    }
 
     #[test]
     fn addon_objects_match_snapshots() {

@@ -9,7 +9,7 @@ use crate::kubernetes::addons::workload::{READ, SYSTEM_NAMESPACE, Workload, buil
 use crate::kubernetes::firewall::nftables_family;
 use crate::settings::Settings;
 
-pub const NAME: &str = "policies";
+pub const NAME: &str = crate::settings::addons::POLICIES;
 pub const PROGRAM: &str = "kube-network-policies";
 pub const DAEMON_SET_PATH: &str = "/apis/apps/v1/namespaces/kube-system/daemonsets/kube-network-policies";
 /// The firewall includes the files of this folder.

@@ -2,10 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::kubernetes::addons::{Switch, find_addon, list_default_addons};
 use crate::settings::addons::{
-    API_ADDRESS_KEY, AddOnSettings, AddressRange, MAX_POOL_ENTRIES, NO_ADDRESS, POOL_KEY, find_address_conflict,
-    is_host_address,
+    API_ADDRESS_KEY, AddOnSettings, AddressRange, LISTED_ADDONS, MAX_POOL_ENTRIES, NO_ADDRESS, POOL_KEY,
+    find_address_conflict, is_host_address, list_default_addons,
 };
 use crate::settings::validate::Validator;
 use crate::settings::{Settings, Source};
@@ -15,7 +14,7 @@ impl Validator {
         if !self.values.contains_key("addons") {
             return list_default_addons(self.single_text("network.backend").is_none_or(|backend| backend != "none"));
         }
-        self.parse_list("addons", |name| find_addon(name).is_some_and(|addon| addon.switch == Switch::Listed))
+        self.parse_list("addons", |name| LISTED_ADDONS.contains(&name))
     }
 
     pub(super) fn parse_addon_values(&mut self) -> AddOnSettings {
