@@ -2,9 +2,9 @@
 //! Fuzzes enrolment: messages, the servers of a control plane and of a worker, statements, ssh signatures and
 //! certificate requests. The first byte selects the parser.
 
-use model::certificates::statement::NodeStatement;
 use model::certificates::{profile, signing_request};
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::plan::record::ClusterRecord;
 use model::token::{NodeRole, Seed, SigningKey, compute_fingerprint};
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep};
@@ -12,7 +12,7 @@ use protocol::enrolment::decision::{AdmissionFacts, ClusterPolicy};
 use protocol::enrolment::join_handshake::{Credential, JoinEvent, JoinHandshake, JoinStep, JoiningMachine};
 use protocol::enrolment::message::{ClusterIdentity, Message};
 use protocol::enrolment::server::{Effect, ServerContext, ServerEvent, ServerHandshake, ServerRole};
-use protocol::enrolment::ssh;
+use protocol::ssh;
 
 const TLS_EXPORTER: [u8; 32] = [1; 32];
 const NOW: u64 = 1_800_000_000;

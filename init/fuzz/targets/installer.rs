@@ -3,7 +3,8 @@
 //! rule, and its own file.
 
 use kubeboot_fuzz::{check_sources, to_secret_bytes};
-use model::install::{InstallSettings, choose_action, parse_block_devices, render_disk_table};
+use model::install::{choose_action, parse_block_devices, render_disk_table};
+use model::settings::install::InstallSettings;
 use model::sources::RawSources;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -3,10 +3,9 @@
 //! YAML, and so are users' manifests.
 
 use kubeboot_fuzz::{check_sources, to_secret_bytes};
-use model::kubernetes::addons::selection::Selection;
+use model::revision::Revision;
 use model::settings::Settings;
-use model::settings::addons::find_address_conflict;
-use model::settings::revision::Revision;
+use model::settings::addons::{Selection, find_address_conflict};
 use model::sources::RawSources;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
@@ -21,5 +20,5 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         let is_free = find_address_conflict(&selection.lay_over(&own), &[]).is_none();
         assert_eq!(revision.build_first_overlay("a", &own).apply_to(&own).is_ok(), is_free);
     }
-    let _ = model::kubernetes::manifests::parse_objects(&String::from_utf8_lossy(data));
+    let _ = model::settings::manifests::parse_objects(&String::from_utf8_lossy(data));
 });

@@ -82,7 +82,7 @@ fn documented_boot_errors_exist_in_the_sources() {
         "model/src/older_var.rs",
         "model/src/settings/founder_keys.rs",
         "protocol/src/enrolment/handshake_error.rs",
-        "model/src/console_text/mod.rs",
+        "model/src/settings/diagnostics.rs",
     ]
     .map(|name| read_document(&format!("../init/{name}")))
     .concat();

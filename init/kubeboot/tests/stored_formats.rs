@@ -6,8 +6,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use model::certificates::statement::NodeStatement;
 use model::cluster_records::objects::{self, BootstrapTokens, NodeObject, TokenObject};
+use model::cluster_records::statement::NodeStatement;
 use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::report::NodeReport;
 use model::cluster_upgrade::settings::record::RevisionRecord;

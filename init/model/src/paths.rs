@@ -11,6 +11,8 @@ pub const STATE: &str = "/var/lib/kubeboot";
 pub const CLUSTER_RECORD: &str = "/var/lib/kubeboot/cluster.json";
 /// The cluster's identity key (Ed25519, PKCS#8 PEM), mode 0600.
 pub const IDENTITY_KEY: &str = "/var/lib/kubeboot/identity.key";
+/// The configuration with the keys that encrypt Secrets in etcd; mode 0600.
+pub const ENCRYPTION_CONFIG: &str = "/etc/kubernetes/encryption/config.yaml";
 /// The public halves of the seed's join tokens, JSON, mode 0600. The file exists until the cluster has stored them.
 /// If it is lost, no machine can join with these tokens; nothing else is lost.
 pub const BOOTSTRAP_TOKENS: &str = "/var/lib/kubeboot/bootstrap-tokens.json";
@@ -67,7 +69,7 @@ pub const REMOVED_ADMINS: &str = "/var/lib/kubeboot/removed-admins";
 /// 0600. The control plane uses them while its API server does not run.
 pub const LISTED_ADMINS: &str = "/var/lib/kubeboot/listed-admins";
 /// The cluster's signed statement about this worker, which admins check: its node key, its role, and when the
-/// statement ends. It is not secret. Format: [`crate::certificates::statement`].
+/// statement ends. It is not secret. Format: [`crate::cluster_records::statement`].
 pub const WORKER_STATEMENT: &str = "/var/lib/kubeboot/statement";
 /// Marks that the founder is done with the setting `manifests`. It has the last error if not all were accepted.
 pub const MANIFESTS_APPLIED: &str = "/var/lib/kubeboot/manifests-applied";

@@ -6,3 +6,4 @@ pub mod balancer;
 pub mod discovery;
 pub mod enrolment;
 pub mod mesh;
+pub mod ssh;

@@ -94,7 +94,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/model/src/slots",
             "init/model/src/upgrade",
             "init/model/src/cluster_upgrade",
-            "init/model/src/settings/revision",
+            "init/model/src/revision",
             "init/kubeboot/src/reconfigure",
             "image/builder/src/release",
         ],

@@ -3,7 +3,6 @@
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use model::kubernetes::encryption;
 use model::paths;
 use model::token::NodeRole;
 
@@ -85,7 +84,7 @@ pub(super) fn check_no_secret_is_readable(
 /// base64 and in hexadecimal, and on a control plane the encryption key for Secrets.
 fn read_node_keys(kubectl: &Kubectl, pod: &str, role: NodeRole) -> Result<Vec<String>> {
     let mesh = format!("tail -c 32 /host{}", paths::MESH_KEY);
-    let encryption = format!("sed -n 's/^ *secret: //p' /host{} 2>/dev/null; true", encryption::PATH);
+    let encryption = format!("sed -n 's/^ *secret: //p' /host{} 2>/dev/null; true", paths::ENCRYPTION_CONFIG);
     let mut keys = Vec::new();
     for (command, length) in [(format!("{mesh} | base64"), 44), (format!("{mesh} | xxd -p -c 64"), 64)] {
         let key = kubectl.exec(pod, &["sh", "-c", &command])?.trim().to_owned();

@@ -1,9 +1,9 @@
 //! Decides which parameters each machine of `image/boot` gets.
 
 use anyhow::{Result, anyhow, bail, ensure};
-use model::console_text::{ColorMode, format_warning};
+use model::console_text::ColorMode;
 use model::hex::encode_hex;
-use model::settings::{Role, ValidatedSettings};
+use model::settings::{Role, ValidatedSettings, format_warning};
 use model::sources::{SourceFiles, quote_parameter};
 use model::token::{NodeRole, SECRET_LENGTH, Seed, Token};
 use zeroize::Zeroizing;

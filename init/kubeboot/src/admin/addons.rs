@@ -2,7 +2,7 @@
 
 use model::exit::Exit;
 use model::kubernetes::addons::AddOn;
-use model::kubernetes::manifests;
+use model::settings::manifests;
 use protocol::admin::RequestError;
 use protocol::admin::redact::redact_line;
 

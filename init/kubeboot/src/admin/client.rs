@@ -18,7 +18,7 @@ use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep
 use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::message::{ConnectionPurpose, Rejection};
-use protocol::enrolment::ssh;
+use protocol::ssh;
 
 use crate::admin::known_clusters;
 use crate::admin::output::AnswerSink;

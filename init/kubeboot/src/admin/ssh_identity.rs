@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use protocol::admin::key_line::split_key_lines;
 use protocol::admin::private_key_file::{KeyFileError, MAX_FILE_LENGTH, SshPrivateKey};
 use protocol::admin::ssh_agent;
-use protocol::enrolment::ssh::{self, SshSignatureError};
+use protocol::ssh::{self, SshSignatureError};
 use zeroize::Zeroizing;
 
 use crate::admin::passphrase::unlock_key;

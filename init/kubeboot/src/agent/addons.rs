@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::kubernetes::addons::selection::find_deciding_revision;
+use model::cluster_upgrade::settings::find_deciding_revision;
 use model::kubernetes::addons::view::describe_conflict;
 use model::kubernetes::addons::{self, AddOn, inventory, policies};
 use model::paths;

@@ -4,9 +4,9 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::console_text::screen::{ScreenHeader, find_node_problem};
 use model::health::parse_node;
 use model::token::compute_fingerprint;
+use model::welcome::screen::{ScreenHeader, find_node_problem};
 use protocol::admin::known_clusters::format_fingerprint;
 
 use crate::api_client::RenewableApiClient;

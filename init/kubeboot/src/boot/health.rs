@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::cluster_records::BOOTSTRAP_WINDOW;
-use model::console_text::{self, ReadyCluster, ReadyWorker};
+use model::console_text;
 use model::exit::Exit;
 use model::health::{self, HealthCheckResult};
 use model::paths;
 use model::settings::Role;
 use model::timeline::{EventKind, StepOutcome};
 use model::token::compute_fingerprint;
+use model::welcome::{ReadyCluster, ReadyWorker};
 use protocol::admin::known_clusters::format_fingerprint;
 use protocol::admin::{key_line, objects};
 use serde::Serialize;

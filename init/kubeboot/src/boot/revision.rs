@@ -7,7 +7,7 @@ use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest};
 use model::kubernetes::kubeconfig::KUBELET_PATH;
 use model::kubernetes::kubelet::ASSIGNMENT_FILES;
 use model::paths;
-use model::settings::revision::{self as format, Overlay};
+use model::revision::{self as format, Overlay};
 use model::settings::{Role, Settings};
 use model::upgrade::UpgradeOptions;
 

@@ -1,12 +1,12 @@
 //! `kubeboot check`: shows what a boot would make of settings. Works on any machine, without root, and changes nothing.
 
-use model::console_text::{ColorMode, ErrorReport, build_settings_error, format_note};
+use model::console_text::{ColorMode, ErrorReport, format_note};
 use model::exit::Exit;
 use model::facts::network_config::read_match_section;
+use model::revision::{Part, Revision};
 use model::settings::description::{DescribedSetting, describe_given_settings};
 use model::settings::founder_keys::check_founder_keys;
-use model::settings::revision::{Part, Revision};
-use model::settings::{Role, ValidatedSettings};
+use model::settings::{Role, ValidatedSettings, build_settings_error};
 use model::sources::{REJECTED_STATE, parse_sources};
 use protocol::admin::key_line::collect_settings_keys;
 use serde_json::json;

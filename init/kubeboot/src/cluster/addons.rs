@@ -1,13 +1,16 @@
 //! Finds out which add-ons the cluster is to have, and how they are.
 
 use model::cluster_upgrade::UpgradeState;
-use model::kubernetes::addons::inventory::{self, ObjectReference, belongs_to_addon};
-use model::kubernetes::addons::selection::{CONFIG_MAPS_PATH, FIRST_VALUES, Selection};
+use model::kubernetes::addons::inventory::{
+    self, INVENTORY_LABEL, INVENTORY_PREFIX, ObjectReference, belongs_to_addon,
+};
+use model::kubernetes::addons::selection::{CONFIG_MAPS_PATH, FIRST_VALUES};
 use model::kubernetes::addons::view::{AddOnList, AddOnStatus, count_pods};
 use model::kubernetes::addons::{ADDONS, AddOn, AddOnInputs, DEFINITIONS_PATH, coredns, rbac, storage};
-use model::kubernetes::manifests::{self, INVENTORY_LABEL, INVENTORY_PREFIX};
 use model::paths;
-use model::settings::revision::Revision;
+use model::revision::Revision;
+use model::settings::addons::Selection;
+use model::settings::manifests;
 
 use crate::api_client::{ApiClient, ApiError};
 use crate::cluster::inventory::find_object;

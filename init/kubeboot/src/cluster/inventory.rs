@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::kubernetes::addons::AddOn;
-use model::kubernetes::addons::inventory::{self, Inventory, ObjectReference};
+use model::kubernetes::addons::inventory::{
+    self, AppliedObjects, INVENTORY_LABEL, INVENTORY_PREFIX, Inventory, ObjectReference,
+};
 use model::kubernetes::addons::selection::CONFIG_MAPS_PATH;
-use model::kubernetes::manifests::{AppliedObjects, INVENTORY_LABEL, INVENTORY_PREFIX};
 use serde_json::{Value, json};
 
 use crate::api_client::{ApiClient, ApiError};

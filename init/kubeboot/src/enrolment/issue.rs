@@ -3,12 +3,12 @@
 
 use std::net::SocketAddr;
 
-use model::certificates::statement::NodeStatement;
+use model::certificates::shared_keys::{HeldKey, SharedKey};
 use model::certificates::{CertificateAuthority, CertificateSpec, UnixSeconds};
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::kubernetes::API_PORT;
 use model::paths;
-use model::plan::shared_keys::{HeldKey, SharedKey};
 use model::settings::shared;
 use model::token::NodeRole;
 use protocol::enrolment::message::{ClusterIdentity, Grant};

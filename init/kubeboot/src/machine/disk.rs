@@ -10,8 +10,8 @@ use std::time::Duration;
 use model::disk::encryption::LUKS_MAGIC;
 use model::disk::gpt::{self, GptPartition};
 use model::disk::{Disk, ESP_LABEL, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
+use model::facts::DiskSpace;
 use model::paths;
-use model::upgrade::surroundings::DiskSpace;
 use rustix::fs::{major, minor};
 
 use crate::sys::error::{Context, HostError};

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::certificates::statement::NodeStatement;
 use model::certificates::{Sign as _, UnixSeconds};
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::hex::encode_hex;
 use model::paths;
 use model::token::NodeRole;

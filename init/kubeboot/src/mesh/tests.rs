@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use model::certificates::Sign as _;
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::cluster_records::{NodeRecord, objects};
 use model::hex::encode_hex;
 use model::token::NodeRole;

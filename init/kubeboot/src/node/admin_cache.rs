@@ -9,7 +9,7 @@ use model::paths;
 use model::settings::Settings;
 use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
 use protocol::admin::objects::AdminObject;
-use protocol::enrolment::ssh;
+use protocol::ssh;
 use tracing::warn;
 
 use crate::sys::error::{Context, HostError};

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use model::certificates::shared_keys::SERVICE_ACCOUNT_KEY;
 use model::certificates::{CertificateAuthority, CertificateFiles, LeafCertificate, UnixSeconds, verification};
 use model::cluster_records::objects::BootstrapTokens;
 use model::facts::EARLIEST_IMAGE_TIME;
 use model::kubernetes::{encryption, kubeconfig};
 use model::paths;
 use model::plan::PlanStep;
-use model::plan::control_plane_spec::{SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_PUBLIC_KEY};
+use model::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
 use model::plan::record::{ApiEndpoints, ClusterRecord};
 use model::settings::pinned::{PinnedSettings, SettingDifference};
 use model::token::{Seed, Token};
@@ -152,7 +153,7 @@ impl<'a> PlanExecutor<'a> {
             }
             PlanStep::EncryptionKey { .. } => {
                 let key = Zeroizing::new(random::generate_bytes::<{ encryption::KEY_LENGTH }>());
-                self.stage_file(encryption::PATH, encryption::render_config(&key).as_bytes(), 0o600)
+                self.stage_file(paths::ENCRYPTION_CONFIG, encryption::render_config(&key).as_bytes(), 0o600)
             }
             PlanStep::Issue { leaf, spec, .. } => {
                 let now = self.now;

@@ -7,15 +7,15 @@ mod watch;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use model::cluster_upgrade::limit_text;
 use model::cluster_upgrade::report::StepProgress;
 use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest, RevisionRecord};
+use model::console_text::limit_text;
 use model::exit::Exit;
 use model::paths;
 use model::preflight::find_mtu_error;
+use model::revision::Overlay;
+use model::revision::effects::{hold_back_for_boot, needs_trial};
 use model::settings::Settings;
-use model::settings::revision::Overlay;
-use model::settings::revision::effects::{hold_back_for_boot, needs_trial};
 use model::timeline::StepOutcome;
 use model::upgrade::checks::count_pods;
 use model::upgrade::trial::TrialOutcome;

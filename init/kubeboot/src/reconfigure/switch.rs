@@ -6,8 +6,8 @@ use std::time::Duration;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::kubernetes::{self, RenderContext};
 use model::paths;
+use model::revision::effects::{self, render_all_files};
 use model::settings::Settings;
-use model::settings::revision::effects::{self, render_all_files};
 use tracing::warn;
 
 use crate::machine::{os, sysctls};

@@ -11,9 +11,9 @@ use model::paths;
 use model::release::manifest::Digest;
 use model::release::verity::{BLOCK_SIZE, BlockVerifier};
 use model::release::{ReleaseKeys, ReleaseReadError, ReleaseTail, ReleaseVersion, VerifiedRelease};
+use model::slots::minor::MinorUpgrade;
 use model::slots::{Slot, SlotEvent, Slots};
 use model::upgrade::UpgradeOptions;
-use model::upgrade::minor::MinorUpgrade;
 use nix::fcntl::Flock;
 
 use crate::release::local_blocks::LocalBlocks;

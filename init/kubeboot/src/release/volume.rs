@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use model::upgrade::source::VolumeFile;
+use model::settings::VolumeFile;
 
 use crate::release::staging::open_regular_file;
 use crate::sys::error::{Context, HostError};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use model::certificates::Sign as _;
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::hex::decode_hex;
 use model::paths;
 use model::release::ReleaseVersion;

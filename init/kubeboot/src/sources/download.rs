@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use model::sources::{MAX_SOURCE_BYTES, RemoteFile, SecretBytes};
+use model::settings::RemoteFile;
+use model::sources::{MAX_SOURCE_BYTES, SecretBytes};
 use reqwest::Url;
 use reqwest::redirect::Policy;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use model::etcd::snapshots::parse_snapshot_number;
 use model::release::ReleaseManifest;
+use model::slots::minor::{MinorStep, MinorUpgrade};
 use model::slots::{Slot, SlotContent, Slots};
 use model::timeline::StepOutcome;
-use model::upgrade::minor::{MinorStep, MinorUpgrade};
 use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::TrialOutcome;
 

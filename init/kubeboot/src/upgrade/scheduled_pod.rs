@@ -50,7 +50,7 @@ impl ScheduledPod {
             (200, log) if log.is_empty() => set_label(api, node, Value::Null)?,
             (status, body) => {
                 let message = body.parse::<Value>().ok().and_then(|it| it["message"].as_str().map(str::to_owned));
-                let message = model::cluster_upgrade::limit_text(message.as_ref().unwrap_or(&body));
+                let message = model::console_text::limit_text(message.as_ref().unwrap_or(&body));
                 return Ok(Err(format!("the log of {name} is answered with {status}: {message}")));
             }
         }

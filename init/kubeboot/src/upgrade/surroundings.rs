@@ -2,8 +2,9 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
+use model::facts::DiskSpace;
 use model::paths;
-use model::upgrade::surroundings::{DiskSpace, Surroundings};
+use model::upgrade::surroundings::Surroundings;
 
 use crate::api_client::ApiClient;
 use crate::etcd;

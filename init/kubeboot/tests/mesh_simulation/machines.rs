@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use model::certificates::Sign;
-use model::certificates::statement::NodeStatement;
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::token::NodeRole;
 use protocol::mesh::record::{RecordId, RecordKind, SignerCertificate};
 use protocol::mesh::{

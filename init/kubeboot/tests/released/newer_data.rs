@@ -104,7 +104,7 @@ fn unknown_log_module_stays_in_the_settings() {
 
 #[test]
 fn admin_with_an_unknown_type_of_key_is_not_to_be_deleted() {
-    let key = protocol::enrolment::ssh::encode_strings(&[b"ssh-later@example.org", &[7; 32]]);
+    let key = protocol::ssh::encode_strings(&[b"ssh-later@example.org", &[7; 32]]);
     let mut object = load_cluster_objects()["admin"].take();
     object["data"]["key"] = format!("ssh-later@example.org {}", STANDARD.encode(&key)).into();
     assert!(AdminObject::from_config_map(&object).unwrap_err().into_newer().is_none());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kubeboot::mesh::tls::MeshTlsConfig;
 use kubeboot::release::staging::RangeReader as _;
 use kubeboot::upgrade::cluster::distribution::PeerDownload;
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::settings::shared;
 use model::token::{NodeRole, Token, compute_fingerprint};
 use protocol::admin::key_line::AdminKeyLine;

@@ -10,8 +10,8 @@ pub mod expiry;
 pub mod profile;
 #[cfg(any(test, feature = "sample"))]
 pub mod sample;
+pub mod shared_keys;
 pub mod signing_request;
-pub mod statement;
 pub mod verification;
 
 pub use admin::AdminKey;

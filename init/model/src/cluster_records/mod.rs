@@ -7,6 +7,7 @@ use crate::hex::encode_hex;
 use crate::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 
 pub mod objects;
+pub mod statement;
 
 /// How long the tokens of the founder's seed are valid after the cluster was bootstrapped, in seconds.
 pub const BOOTSTRAP_WINDOW: u64 = DAY;

@@ -9,7 +9,8 @@ use crate::cluster_upgrade::config::{CONFIG_KEYS, ConfigError, UpgradeConfig};
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep};
 use crate::cluster_upgrade::report::ClusterNode;
-use crate::cluster_upgrade::{MAX_EVENTS, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text};
+use crate::cluster_upgrade::{MAX_EVENTS, Rollout, RolloutPhase, UpgradeLease, UpgradeState};
+use crate::console_text::limit_text;
 use crate::release::TargetVersion;
 use crate::release::signature::{KeyId, MAX_KEYS, PublicSigningKey};
 

@@ -7,7 +7,8 @@ use crate::cluster_upgrade::config::UpgradeConfig;
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep, choose_next_nodes, find_newer_report};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
-use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, limit_text, settings};
+use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, settings};
+use crate::console_text::limit_text;
 
 /// In seconds.
 const MAX_HEARTBEAT_AGE: u64 = 600;

@@ -2,7 +2,8 @@
 
 use crate::cluster_upgrade::order::NodeStep;
 use crate::cluster_upgrade::report::StepProgress;
-use crate::cluster_upgrade::{Rollout, UpgradeLease, limit_text};
+use crate::cluster_upgrade::{Rollout, UpgradeLease};
+use crate::console_text::limit_text;
 use crate::slots::{Slot, SlotState, Slots};
 use crate::upgrade::UpgradeOptions;
 use crate::upgrade::status::ReleaseStatus;

@@ -39,8 +39,6 @@ use crate::slots::LaterFields;
 use crate::upgrade::UpgradeOptions;
 
 const MAX_EVENTS: usize = 64;
-/// The longest text that is taken from a node or an admin, in characters.
-const MAX_TEXT_LENGTH: usize = 600;
 
 /// What the cluster has on record about its upgrades.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,9 +176,4 @@ impl Rollout {
     pub fn version(&self) -> TargetVersion {
         self.manifest.target_version()
     }
-}
-
-/// Makes a text from outside fit for the object, and for a terminal.
-pub fn limit_text(text: &str) -> String {
-    crate::console_text::replace_control_characters(&text.chars().take(MAX_TEXT_LENGTH).collect::<String>())
 }

@@ -12,7 +12,7 @@ use crate::newer_data::NewerData;
 use crate::preflight::format_size;
 use crate::release::TargetVersion;
 use crate::release::compatibility::{StagingContext, find_staging_errors};
-use crate::upgrade::minor::MinorStep;
+use crate::slots::minor::MinorStep;
 use crate::upgrade::rules::{Refusal, check_os_image_fits, name_rule, refuse};
 
 /// What a node does with one lease. All control planes take one step before any takes the next.

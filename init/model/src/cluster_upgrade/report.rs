@@ -15,7 +15,7 @@ use crate::release::manifest::Digest;
 use crate::release::timestamp::Timestamp;
 use crate::release::{ReleaseVersion, ReleaseVersionError};
 use crate::slots::SlotState;
-use crate::upgrade::minor::{MinorStep, MinorUpgrade};
+use crate::slots::minor::{MinorStep, MinorUpgrade};
 use crate::upgrade::os_image::RunningOsImage;
 use crate::upgrade::status::ReleaseStatus;
 

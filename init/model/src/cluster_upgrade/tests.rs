@@ -14,7 +14,7 @@ use crate::cluster_upgrade::*;
 use crate::release::manifest::OsImageInfo;
 use crate::release::timestamp::Timestamp;
 use crate::release::{VerifiedRelease, sample};
-use crate::upgrade::minor::MinorStep;
+use crate::slots::minor::MinorStep;
 use crate::upgrade::os_image::RunningOsImage;
 
 const OLD: Digest = Digest([1; 32]);

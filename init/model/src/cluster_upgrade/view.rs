@@ -11,7 +11,8 @@ use crate::cluster_records::objects::format_time;
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, WaitReason, choose_next_nodes};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
-use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeEvent, UpgradeState, limit_text};
+use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeEvent, UpgradeState};
+use crate::console_text::limit_text;
 use crate::console_text::table::render_table;
 use crate::release::{ReleaseVersion, TargetVersion};
 

@@ -1,21 +1,12 @@
 //! Texts for the console. The functions here only format values; `machine::console` prints the texts.
 
 mod error_report;
-pub mod screen;
 pub mod table;
-pub mod tokens;
-mod welcome;
 
 use std::time::Duration;
 
 pub use error_report::ErrorReport;
-pub use welcome::{
-    ReadyCluster, ReadyWorker, render_next_worker, render_no_role, render_prompt_help, render_requested_tokens,
-};
 
-use crate::settings::keys::{Effect, find_key};
-use crate::settings::pinned::SettingDifference;
-use crate::settings::{SettingError, SettingWarning};
 use crate::timeline::StepOutcome;
 
 /// Whether a text contains colours (ECMA-48 sequences).
@@ -90,34 +81,6 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Builds the report of all errors in the settings, each with its fix.
-pub fn build_settings_error(problems: &[SettingError]) -> ErrorReport {
-    let summary = match problems.len() {
-        1 => "The settings have a problem".to_owned(),
-        count => format!("The settings have {count} problems"),
-    };
-    ErrorReport {
-        summary,
-        reasons: problems.iter().map(ToString::to_string).collect(),
-        state: "Nothing was changed on this machine.".to_owned(),
-        fix: problems.iter().map(SettingError::describe_fix).collect::<Vec<_>>(),
-    }
-}
-
-/// Formats a warning about the settings as a line.
-pub fn format_warning(warning: &SettingWarning, colors: ColorMode) -> String {
-    format_note(&warning.to_string(), colors)
-}
-
-/// Formats a line about a setting whose change is ignored, because the first boot pinned its value.
-pub fn format_ignored_setting(difference: &SettingDifference, colors: ColorMode) -> String {
-    let fix = match find_key(&difference.key).map(|key| key.effect) {
-        Some(Effect::Restart(_) | Effect::Reboot) => "To change it: kubeboot settings apply",
-        _ => "To apply it, start over: kubeboot --node ADDRESS reset",
-    };
-    format_note(&format!("{difference}. {fix}"), colors)
-}
-
 /// Formats a line that needs attention.
 pub fn format_note(text: &str, colors: ColorMode) -> String {
     format!("{} {}", colors.apply(TextStyle::Note, "[note]"), replace_control_characters(text))
@@ -147,6 +110,14 @@ impl LastMessage {
 /// Replaces control characters by spaces, so that a text can't control the terminal.
 pub fn replace_control_characters(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// The longest text that is taken from a node or an admin, in characters.
+const MAX_TEXT_LENGTH: usize = 600;
+
+/// Makes a text from outside fit for a stored record, and for a terminal.
+pub fn limit_text(text: &str) -> String {
+    replace_control_characters(&text.chars().take(MAX_TEXT_LENGTH).collect::<String>())
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::certificates::{DAY, UnixSeconds};
 use crate::cluster_records::objects::{ConfigMapData, NAMESPACE, format_time};
-use crate::cluster_upgrade::limit_text;
+use crate::console_text::limit_text;
 use crate::settings::{is_url, parse_seconds};
 
 pub const SECRET_PATH: &str = "/api/v1/namespaces/kubeboot-system/secrets/backup";

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::certificates::shared_keys::SharedKey;
 use crate::certificates::{CertificateAuthority, UnixSeconds};
 use crate::paths;
-use crate::plan::shared_keys::SharedKey;
 use crate::release::ReleaseVersion;
 
 /// The seconds between two scheduled snapshots.

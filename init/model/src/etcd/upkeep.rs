@@ -7,9 +7,8 @@ use serde_json::{Value, json};
 
 use crate::etcd::EtcdRequest;
 use crate::preflight::format_size;
+use crate::settings::programs::MIN_QUOTA;
 
-/// etcd's default. No quota is lower, because a database that has grown under the default would not fit.
-pub const MIN_QUOTA: u64 = 2 << 30;
 /// A new member copies this much over 100 Mbit/s within [`LEARNER_TIMEOUT`](crate::etcd::LEARNER_TIMEOUT).
 const MAX_QUOTA: u64 = 6 << 30;
 

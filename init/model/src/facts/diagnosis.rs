@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
-use crate::facts::network::{is_local_only, is_node_internal};
+use crate::facts::network::is_local_only;
 use crate::facts::{Network, NetworkdLink};
 use crate::settings::Cidr;
+use crate::settings::syntax::is_node_internal;
 
 /// What a machine needs to join, in the order in which they depend on each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 pub mod diagnosis;
+mod disk_space;
 mod identity;
 pub mod kernel;
 mod name;
@@ -16,10 +17,10 @@ pub mod procfs;
 #[cfg(any(test, feature = "sample"))]
 pub mod sample;
 
+pub use disk_space::DiskSpace;
 pub use identity::{Dmi, MachineId};
 pub use kernel::{Kernel, KernelVersion, ModuleState};
 pub use name::{MAX_NODE_NAME_LENGTH, NameProblem, choose_node_name, choose_platform_name, find_rfc1123_problem};
-pub(crate) use network::is_node_internal;
 pub use network::{Interface, InterfaceAddress, Network, NetworkdLink, NodeAddress, NodeAddressError, Route};
 pub(crate) use network_ready::matches_glob;
 pub use network_ready::{NotReady, OTHER_LINKS_TIMEOUT};

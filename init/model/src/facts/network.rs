@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::facts::{Fact, Facts, network_config};
+use crate::settings::syntax::is_node_internal;
 use crate::settings::{Cidr, NetworkdFile, Settings, name_ip_family};
 
 /// The machine's own network, without what the node's pods add to it at run time.
@@ -247,11 +248,6 @@ impl Network {
             family: name_ip_family(ipv4),
         })
     }
-}
-
-/// The loopback, and interfaces that the CNI plugins, flannel and kube-proxy create on a running node.
-pub(crate) fn is_node_internal(interface: &str) -> bool {
-    interface == "lo" || ["cni", "flannel", "kube-", "veth"].iter().any(|prefix| interface.starts_with(prefix))
 }
 
 /// Loopback, link-local, unspecified and multicast addresses. Other machines can't reach this one by them.

@@ -3,8 +3,8 @@
 
 use std::net::IpAddr;
 
-use crate::facts::network::is_node_internal;
 use crate::facts::{Fact, Facts, Network, NetworkdLink};
+use crate::settings::syntax::is_node_internal;
 use crate::settings::{NetworkdFile, Settings};
 
 /// What the image configures for every network card anyway. A file with nothing else in it may stay unused.

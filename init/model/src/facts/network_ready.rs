@@ -4,9 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::facts::network::{is_local_only, is_node_internal};
+use crate::facts::network::is_local_only;
 use crate::facts::network_config::{is_for_lower_interface, is_for_virtual_interface, read_match_section};
 use crate::facts::{Fact, Facts, Network, NetworkdLink, NodeAddress};
+use crate::settings::syntax::is_node_internal;
 use crate::settings::{NetworkdFile, Role, Settings};
 
 /// How long to wait for addresses on other interfaces once there is one.

@@ -184,7 +184,7 @@ fn parse_pod(pod: &Value, started_containers: &BTreeSet<String>) -> ObservedPod 
         address: text_at(pod, "/status/podIP").parse().ok(),
         is_mirror: pod.pointer("/metadata/annotations/kubernetes.io~1config.mirror").is_some(),
         is_dns: text_at(pod, "/metadata/labels/k8s-app") == "kube-dns",
-        is_addon: pod["spec"]["nodeSelector"].get(crate::kubernetes::addons::NODE_LABEL).is_some(),
+        is_addon: pod["spec"]["nodeSelector"].get(crate::settings::addons::NODE_LABEL).is_some(),
         ready: find_condition(pod, "Ready").is_some_and(|ready| ready.status),
         finished: matches!(phase.as_str(), "Succeeded" | "Failed")
             || pod.pointer("/metadata/deletionTimestamp").is_some(),

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use crate::certificates::expiry::CertificateStatus;
 use crate::certificates::{DAY, UnixSeconds};
+use crate::facts::DiskSpace;
 use crate::health::{ObservedNode, ObservedPod};
 use crate::preflight::format_size;
-use crate::upgrade::surroundings::DiskSpace;
 
 /// An authority with less time left is near its end.
 const AUTHORITY_WARNING_TIME: u64 = 365 * DAY;

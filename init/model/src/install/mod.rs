@@ -4,36 +4,18 @@ pub mod boot_options;
 mod disks;
 mod error;
 pub mod payload;
-mod rule;
 #[cfg(test)]
 mod tests;
 
 pub use disks::{DiskContents, DiskPartition, InstallDisk, parse_block_devices, render_disk_table};
 pub use error::ChoiceError;
-pub use rule::DiskRule;
-use serde::{Deserialize, Serialize};
 
 use crate::disk::MIN_DISK_BYTES;
 use crate::install::disks::NODE_DATA;
+use crate::settings::install::{DiskRule, InstallSettings};
 
 /// How many values of `install.reinstall` a disk remembers.
 const MAX_TAGS: usize = 50;
-
-/// `install.*`. `docs/settings.md` describes each key. Unused ones are not stored.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct InstallSettings {
-    #[serde(rename = "install.disk", skip_serializing_if = "Option::is_none")]
-    pub disk: Option<String>,
-    #[serde(rename = "install.erase", skip_serializing_if = "Option::is_none")]
-    pub erase: Option<bool>,
-    #[serde(rename = "install.reinstall", skip_serializing_if = "Option::is_none")]
-    pub reinstall: Option<String>,
-    #[serde(rename = "install.keep-var", skip_serializing_if = "Option::is_none")]
-    pub keep_var: Option<bool>,
-    #[serde(rename = "install.encrypt", skip_serializing_if = "Option::is_none")]
-    pub encrypt: Option<bool>,
-}
 
 /// Where the image is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,9 +5,6 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-/// Path of the configuration, which contains the key; mode 0600.
-pub const PATH: &str = "/etc/kubernetes/encryption/config.yaml";
-
 /// Length of a key in bytes: XSalsa20 and Poly1305 use 256 bits.
 pub const KEY_LENGTH: usize = 32;
 

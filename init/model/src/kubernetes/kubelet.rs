@@ -7,11 +7,12 @@ use serde_json::{Map, Value, json};
 use crate::certificates::profile::KUBELET_SERVING_FILES;
 use crate::kubernetes::static_pods::CIPHER_SUITES;
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, select_dns_address, yaml};
-use crate::node_removal::SHUTDOWN_GRACE_SECONDS;
 use crate::paths;
 use crate::settings::programs::Document;
 use crate::settings::{Settings, join_with_commas};
 
+/// The seconds that the kubelet gives ordinary pods when the machine stops.
+pub const SHUTDOWN_GRACE_SECONDS: u64 = 20;
 /// Directory for FlexVolume plugins. The default directory is on the read-only root file system.
 pub const VOLUME_PLUGIN_DIR: &str = "/var/lib/kubelet/volume-plugins";
 

@@ -10,7 +10,6 @@ pub mod encryption;
 pub mod firewall;
 pub mod kubeconfig;
 pub mod kubelet;
-pub mod manifests;
 pub mod network;
 pub mod policies;
 pub mod static_pods;
@@ -22,7 +21,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde_json::{Value, json};
 
 use crate::etcd::Membership;
-use crate::plan::record::NodeIdentity;
+use crate::records::NodeIdentity;
 use crate::release::ReleaseVersion;
 use crate::settings::owned::drop_owned_fields;
 use crate::settings::programs::{Document, merge_values};

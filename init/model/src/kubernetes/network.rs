@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, format_endpoint, yaml};
 use crate::paths;
-use crate::settings::{Cidr, KubeProxyMode, NetworkBackend, join_with_commas};
+use crate::settings::{Cidr, KubeProxyMode, NetworkBackend, compute_tunnel_overhead, join_with_commas};
 
 /// Renders the configuration of the components that the user does not replace.
 pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
@@ -75,18 +75,6 @@ fn build_kube_proxy_config(context: &RenderContext<'_>) -> Value {
         "metricsBindAddress": format_endpoint(metrics, 10249),
     });
     customize_config(config, settings, &settings.programs.kube_proxy)
-}
-
-/// Returns how many bytes the tunnel adds to a packet between pods on different nodes: the headers of Ethernet,
-/// VXLAN, UDP and IP, or of WireGuard, UDP and IP.
-pub fn compute_tunnel_overhead(backend: NetworkBackend, ipv4: bool) -> u32 {
-    match (backend, ipv4) {
-        (NetworkBackend::Vxlan, true) => 50,
-        (NetworkBackend::Vxlan, false) => 70,
-        (NetworkBackend::Wireguard, true) => 60,
-        (NetworkBackend::Wireguard, false) => 80,
-        (NetworkBackend::HostGw | NetworkBackend::None, _) => 0,
-    }
 }
 
 /// Returns the pod CIDR that the controller-manager gives to the first node of a cluster. The prefix lengths are

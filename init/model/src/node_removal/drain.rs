@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use crate::kubernetes::kubelet::SHUTDOWN_GRACE_SECONDS;
+
 /// A reference to a pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pod {
@@ -58,8 +60,6 @@ pub fn build_eviction(pod: &Pod) -> Value {
     })
 }
 
-/// The seconds that the kubelet gives ordinary pods when the machine stops.
-pub const SHUTDOWN_GRACE_SECONDS: u64 = 20;
 /// Each warning names at most this many pods.
 const MAX_NAMED_PODS: usize = 20;
 

@@ -6,9 +6,9 @@
 //! machine: it replaces no key, and issues the missing certificates.
 
 use crate::certificates::UnixSeconds;
+use crate::certificates::shared_keys::SharedKey;
 use crate::plan::joined_node_spec::{RenewalScope, RoleFiles};
 use crate::plan::observed_files::ObservedFiles;
-use crate::plan::shared_keys::SharedKey;
 use crate::plan::{JoinedNodeSpec, PlanStep, StateError, common_steps, control_plane_spec, joined_node_spec};
 
 /// Lists every path whose state [`plan_join`] needs.

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::certificates::shared_keys::SERVICE_ACCOUNT_KEY;
 use crate::certificates::{
     AdminKey, CertificateAuthority, CertificateError, CertificateFiles, CertificateSubject, LeafCertificate,
     ParsedCertificate, UnixSeconds, admin, verification,
 };
 use crate::etcd::Membership;
-use crate::kubernetes::{self, encryption, kubeconfig};
+use crate::kubernetes::{self, kubeconfig};
 use crate::paths;
 use crate::plan::common_steps::make_write_step;
 use crate::plan::observed_files::ObservedFiles;
@@ -43,8 +44,6 @@ pub(super) const CONTROL_PLANE_DIRECTORIES: &[common_steps::DirectorySpec] = &[
     (kubernetes::AUDIT_LOG_DIR, 0o700, true),
 ];
 
-/// The key that signs ServiceAccount tokens.
-pub const SERVICE_ACCOUNT_KEY: &str = "/etc/kubernetes/pki/sa.key";
 /// The public half of [`SERVICE_ACCOUNT_KEY`].
 pub const SERVICE_ACCOUNT_PUBLIC_KEY: &str = "/etc/kubernetes/pki/sa.pub";
 
@@ -64,7 +63,7 @@ impl ControlPlaneSpec {
             paths::MESH_KEY,
             SERVICE_ACCOUNT_KEY,
             SERVICE_ACCOUNT_PUBLIC_KEY,
-            encryption::PATH,
+            paths::ENCRYPTION_CONFIG,
         ]
         .map(str::to_owned)
         .into();
@@ -351,9 +350,9 @@ impl ControlPlanePlanner<'_> {
 
     fn plan_encryption_key(&self) -> Result<Option<PlanStep>, StateError> {
         match file_checks::check_encryption_config(self.observed) {
-            Ok(()) => Ok(common_steps::plan_mode(self.observed, encryption::PATH, 0o600)),
+            Ok(()) => Ok(common_steps::plan_mode(self.observed, paths::ENCRYPTION_CONFIG, 0o600)),
             Err(error) if self.is_bootstrapped => Err(StateError::irreplaceable(
-                encryption::PATH,
+                paths::ENCRYPTION_CONFIG,
                 "the key that encrypts Secrets in etcd",
                 error.to_string(),
             )),

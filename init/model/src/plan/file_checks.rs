@@ -7,6 +7,7 @@ use crate::certificates::{
     AdminKey, CertificateAuthority, CertificateFiles, CertificateSpec, LeafCertificate, UnixSeconds,
 };
 use crate::kubernetes::{encryption, kubeconfig};
+use crate::paths;
 use crate::plan::observed_files::{ObservedEntry, ObservedFiles};
 
 /// Checks an authority's certificate and key.
@@ -87,7 +88,7 @@ pub fn check_service_account_public_key(
 }
 
 pub fn check_encryption_config(observed: &ObservedFiles) -> Result<(), CertificateError> {
-    encryption::check_config(read_contents(observed, encryption::PATH)?).map_err(CertificateError::Unreadable)
+    encryption::check_config(read_contents(observed, paths::ENCRYPTION_CONFIG)?).map_err(CertificateError::Unreadable)
 }
 
 /// Returns the public half of the Ed25519 key in the file at `path`.

@@ -7,11 +7,11 @@
 
 use crate::certificates::expiry::ValidityState;
 use crate::certificates::profile::build_node_specs;
-use crate::certificates::statement::{self, NodeStatement};
 use crate::certificates::{
     CertificateAuthority, CertificateError, CertificateSpec, LeafCertificate, ParsedCertificate, UnixSeconds,
     verification,
 };
+use crate::cluster_records::statement::{self, NodeStatement};
 use crate::hex::decode_hex;
 use crate::kubernetes::kubeconfig;
 use crate::paths;

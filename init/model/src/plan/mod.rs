@@ -11,8 +11,6 @@ pub mod control_plane_spec;
 mod file_checks;
 pub mod joined_node_spec;
 pub mod observed_files;
-pub mod record;
-pub mod shared_keys;
 
 use std::fmt;
 
@@ -25,6 +23,7 @@ use serde::Serialize;
 use crate::certificates::{AdminKey, CertificateAuthority, CertificateError, CertificateSpec, LeafCertificate};
 use crate::newer_data::{self, NewerData};
 use crate::paths;
+pub use crate::records as record;
 
 /// One step of a plan. Steps hold no secret: keys are generated where they are written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

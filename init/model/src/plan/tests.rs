@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 
 use crate::certificates::sample::TestAuthority;
-use crate::certificates::statement::NodeStatement;
+use crate::certificates::shared_keys::SERVICE_ACCOUNT_KEY;
 use crate::certificates::{CertificateFiles, DAY, UnixSeconds, Validity, ValidityState};
 use crate::cluster_records::NodeRecord;
+use crate::cluster_records::statement::NodeStatement;
 use crate::etcd::Membership;
 use crate::kubernetes::{self, encryption, kubeconfig, sample};
-use crate::plan::control_plane_spec::{SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_PUBLIC_KEY};
+use crate::paths;
+use crate::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
 use crate::plan::joined_node_spec::RenewalScope::{self, Unusable, UnusableOrDue};
 use crate::plan::joined_node_spec::{WORKER_AUTHORITIES, plan_joined_node};
 use crate::plan::observed_files::EtcdDataSize;
@@ -67,7 +69,9 @@ impl Machine {
                     let machine = machine.with(SERVICE_ACCOUNT_KEY, key.serialize_pem());
                     machine.with(SERVICE_ACCOUNT_PUBLIC_KEY, key.public_key_pem())
                 }
-                PlanStep::EncryptionKey { .. } => machine.with(encryption::PATH, encryption::render_config(&[3; 32])),
+                PlanStep::EncryptionKey { .. } => {
+                    machine.with(paths::ENCRYPTION_CONFIG, encryption::render_config(&[3; 32]))
+                }
                 PlanStep::Issue { leaf, spec, .. } => machine.with_leaf(leaf, &spec, &signers[&spec.authority]),
                 PlanStep::AdminCertificate { public_key: key, .. } => {
                     let spec = key.certificate_spec();
@@ -245,7 +249,7 @@ fn admin_certificate_for_another_key_is_issued_again() {
 #[test]
 fn key_that_others_can_read_gets_mode_0600() {
     let machine = Machine::bootstrapped();
-    for path in [CertificateAuthority::Etcd.key_path(), SERVICE_ACCOUNT_KEY, encryption::PATH] {
+    for path in [CertificateAuthority::Etcd.key_path(), SERVICE_ACCOUNT_KEY, paths::ENCRYPTION_CONFIG] {
         assert_eq!(machine.with_mode(path, 0o644).plan().unwrap(), [format!("mode 0600 for {path}")]);
     }
 }
@@ -273,7 +277,7 @@ fn lost_irreplaceable_file_stops_a_bootstrapped_machine() {
         CertificateAuthority::Etcd.key_path(),
         CertificateAuthority::Etcd.certificate_path(),
         SERVICE_ACCOUNT_KEY,
-        encryption::PATH,
+        paths::ENCRYPTION_CONFIG,
     ];
     for lost_path in irreplaceable_paths {
         for damaged in [machine.without(lost_path), machine.with(lost_path, "damaged")] {

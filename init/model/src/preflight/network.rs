@@ -7,9 +7,8 @@ use crate::facts::network_config::{
 };
 use crate::facts::ports::RESERVED_PORTS;
 use crate::facts::{Fact, ListeningSocket, NodeAddress, NodeAddressError};
-use crate::kubernetes::network::compute_tunnel_overhead;
 use crate::preflight::{CheckContext, CheckOutcome, Finding, Severity, check_if_known, error, warning};
-use crate::settings::{Cidr, NetworkBackend, NetworkdFile, Role, name_ip_family};
+use crate::settings::{Cidr, NetworkBackend, NetworkdFile, Role, compute_tunnel_overhead, name_ip_family};
 
 /// Checks that there is a network card for each entry of the network-config.
 pub(super) fn check_network_config(context: &CheckContext) -> CheckOutcome {

@@ -102,6 +102,44 @@ pub fn find_address_conflict(settings: &Settings, nodes: &[(&str, IpAddr)]) -> O
     None
 }
 
+/// The label of the nodes whose release has the programs of the add-ons. Each agent sets it once its node is Ready.
+pub const NODE_LABEL: &str = "kubeboot.local/addons";
+
+/// The keys of [`Selection`].
+pub const SELECTION_KEYS: [&str; 4] = ["addons", POOL_KEY, API_ADDRESS_KEY, "storage.max-percent"];
+
+/// The settings that decide on the objects of the add-ons.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Selection {
+    pub addons: Vec<String>,
+    #[serde(rename = "addresses.pool")]
+    pub pool: Vec<String>,
+    #[serde(rename = "api.address")]
+    pub api_address: Option<IpAddr>,
+    #[serde(rename = "storage.max-percent")]
+    pub max_percent: Option<u8>,
+}
+
+impl Selection {
+    pub fn from_settings(settings: &Settings) -> Self {
+        Selection {
+            addons: settings.addons.clone(),
+            pool: settings.addon_values.pool.clone(),
+            api_address: settings.api.address,
+            max_percent: settings.addon_values.max_percent,
+        }
+    }
+
+    /// Returns `settings` with these values in place of its own.
+    pub fn lay_over(&self, settings: &Settings) -> Settings {
+        let mut settings = Settings { addons: self.addons.clone(), ..settings.clone() };
+        (settings.addon_values.pool, settings.addon_values.max_percent) = (self.pool.clone(), self.max_percent);
+        settings.api.address = self.api_address;
+        settings
+    }
+}
+
 /// The add-on that every release has.
 pub const COREDNS: &str = "coredns";
 /// The add-on that enforces NetworkPolicy.

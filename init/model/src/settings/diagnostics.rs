@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use crate::console_text::{ColorMode, ErrorReport, format_note};
+use crate::settings::keys::{Effect, find_key};
+use crate::settings::pinned::SettingDifference;
 use crate::settings::redaction::{detect_secret, redact_name};
 use crate::settings::{Origin, Source, mask_url_credentials};
 
@@ -163,6 +166,34 @@ pub fn quote_input(text: &str) -> String {
     }
     shown.push('"');
     shown
+}
+
+/// Builds the report of all errors in the settings, each with its fix.
+pub fn build_settings_error(problems: &[SettingError]) -> ErrorReport {
+    let summary = match problems.len() {
+        1 => "The settings have a problem".to_owned(),
+        count => format!("The settings have {count} problems"),
+    };
+    ErrorReport {
+        summary,
+        reasons: problems.iter().map(ToString::to_string).collect(),
+        state: "Nothing was changed on this machine.".to_owned(),
+        fix: problems.iter().map(SettingError::describe_fix).collect::<Vec<_>>(),
+    }
+}
+
+/// Formats a warning about the settings as a line.
+pub fn format_warning(warning: &SettingWarning, colors: ColorMode) -> String {
+    format_note(&warning.to_string(), colors)
+}
+
+/// Formats a line about a setting whose change is ignored, because the first boot pinned its value.
+pub fn format_ignored_setting(difference: &SettingDifference, colors: ColorMode) -> String {
+    let fix = match find_key(&difference.key).map(|key| key.effect) {
+        Some(Effect::Restart(_) | Effect::Reboot) => "To change it: kubeboot settings apply",
+        _ => "To apply it, start over: kubeboot --node ADDRESS reset",
+    };
+    format_note(&format!("{difference}. {fix}"), colors)
 }
 
 #[cfg(test)]

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
 use crate::settings::redaction::redact_name;
-use crate::settings::{EtcFile, NetworkdFile, Origin, SettingError, SettingWarning, Source};
-use crate::sources::RemoteFile;
-use crate::sources::tree::DocumentNode;
+use crate::settings::tree::DocumentNode;
+use crate::settings::{EtcFile, NetworkdFile, Origin, RemoteFile, SettingError, SettingWarning, Source};
 
 /// Maximum length of the list of what was not applied, in characters.
 const MAX_NOT_APPLIED_LENGTH: usize = 200;

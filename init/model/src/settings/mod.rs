@@ -9,34 +9,43 @@ mod diagnostics;
 pub mod file_policy;
 pub mod founder_keys;
 mod inputs;
+pub mod install;
 pub mod keys;
+pub mod manifests;
 mod origin;
 pub mod owned;
 pub mod pinned;
 pub mod platform;
 pub mod programs;
 pub mod redaction;
-pub mod revision;
+pub(crate) mod remote_file;
 pub mod shared;
 mod spelling;
 pub mod syntax;
+pub(crate) mod tree;
 mod upstream;
 mod validate;
+mod volume_file;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub use cidr::{Cidr, join_with_commas, name_ip_family};
-pub use diagnostics::{SettingError, SettingWarning, quote_input};
+pub use diagnostics::{
+    SettingError, SettingWarning, build_settings_error, format_ignored_setting, format_warning, quote_input,
+};
 pub use inputs::{Fragment, InputValue, Inputs, OsFragment, SourcedValue};
 pub use origin::{Origin, Source};
+pub use remote_file::RemoteFile;
 use serde::{Deserialize, Serialize};
 pub use spelling::normalize_host;
 pub use syntax::{
     LOG_MODULES, is_dns_name, is_host, is_pem_certificate, is_url, mask_url_credentials, normalize_node_name,
     parse_seconds, split_ssh_keys, url_has_credentials,
 };
+pub(crate) use validate::limit_errors;
 pub use validate::{ValidatedSettings, parse_report_device, validate_inputs, validate_stored_settings};
+pub use volume_file::VolumeFile;
 
 /// What a machine becomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -99,7 +108,7 @@ pub struct Settings {
     #[serde(flatten)]
     pub programs: programs::ProgramSettings,
     #[serde(flatten)]
-    pub install: crate::install::InstallSettings,
+    pub install: crate::settings::install::InstallSettings,
     /// The digest of what the cluster's settings have laid over these. Pinned settings have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<crate::release::manifest::Digest>,
@@ -135,7 +144,7 @@ impl Default for Settings {
             addons: crate::settings::addons::list_default_addons(true),
             addon_values: addons::AddOnSettings::default(),
             programs: programs::ProgramSettings::default(),
-            install: crate::install::InstallSettings::default(),
+            install: crate::settings::install::InstallSettings::default(),
             revision: None,
             os: OsSettings::default(),
         }
@@ -371,5 +380,17 @@ mod base64_bytes {
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
         STANDARD.decode(String::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+/// Returns how many bytes the tunnel adds to a packet between pods on different nodes: the headers of Ethernet,
+/// VXLAN, UDP and IP, or of WireGuard, UDP and IP.
+pub fn compute_tunnel_overhead(backend: NetworkBackend, ipv4: bool) -> u32 {
+    match (backend, ipv4) {
+        (NetworkBackend::Vxlan, true) => 50,
+        (NetworkBackend::Vxlan, false) => 70,
+        (NetworkBackend::Wireguard, true) => 60,
+        (NetworkBackend::Wireguard, false) => 80,
+        (NetworkBackend::HostGw | NetworkBackend::None, _) => 0,
     }
 }

@@ -9,8 +9,9 @@ use serde_json::Value;
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::settings::addons::COREDNS;
-use crate::settings::{Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input, syntax};
-use crate::sources::network::is_same_network;
+use crate::settings::{
+    NetworkdFile, Origin, Settings, Source, ValidatedSettings, join_with_commas, keys, quote_input, syntax,
+};
 
 /// The contents of `/var/lib/kubeboot/settings.json` (`paths::PINNED_SETTINGS`). They hold no token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,6 +219,32 @@ pub fn format_value(value: &Value) -> String {
         }
         other => other.to_string(),
     }
+}
+
+/// Pinned files with this header have no default metric, no client identifier and no `Kind=`.
+const FIRST_HEADER: &str = "# Written by kubeboot from network-config.\n";
+
+/// Returns whether pinned files come from the same network-config as those that were rendered now.
+fn is_same_network(pinned: &[NetworkdFile], now: &[NetworkdFile]) -> bool {
+    let is_same_file = |(pinned, now): (&NetworkdFile, &NetworkdFile)| {
+        if !pinned.text.starts_with(FIRST_HEADER) {
+            return pinned == now;
+        }
+        let [(pinned_defaults, pinned_others), (defaults, others)] = [pinned, now].map(split_defaulted_lines);
+        pinned.name == now.name && pinned_others == others && pinned_defaults.iter().all(|line| defaults.contains(line))
+    };
+    pinned.len() == now.len() && pinned.iter().zip(now).all(is_same_file)
+}
+
+/// Splits a file's settings into those for which the first rendering had no default, and the others.
+fn split_defaulted_lines(file: &NetworkdFile) -> (Vec<&str>, Vec<&str>) {
+    let settings = file.text.lines().filter(|line| line.contains('='));
+    settings
+        // A second address repeats that of `[Link]`.
+        .filter_map(|line| if line.starts_with("MACAddress=") { line.split(' ').next() } else { Some(line) })
+        .partition(|line| {
+            ["ClientIdentifier=", "Kind=", "Metric=", "RouteMetric="].iter().any(|key| line.starts_with(key))
+        })
 }
 
 #[cfg(test)]

@@ -73,3 +73,6 @@ pub fn merge_values(value: &mut Value, patch: &Value) {
         (value, patch) => *value = patch.clone(),
     }
 }
+
+/// etcd's default. No quota is lower, because a database that has grown under the default would not fit.
+pub const MIN_QUOTA: u64 = 2 << 30;

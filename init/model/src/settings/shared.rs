@@ -14,8 +14,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::kubernetes::addons::selection::{self, Selection};
 use crate::newer_data::{ReadError, check_format};
+use crate::settings::addons::{SELECTION_KEYS, Selection};
 use crate::settings::pinned::{PinnedSettings, SettingDifference, find_differences, flatten_settings};
 use crate::settings::{
     ClusterSettings, Fragment, InputValue, Inputs, KubeProxyMode, NetworkSettings, Origin, Settings, Source,
@@ -169,7 +169,7 @@ impl SharedSettings {
         let differences = find_differences(&merged, &own.settings, &own.origins);
         let shared = SHARED_KEYS.into_iter().filter(|key| *key != MTU_KEY || !keeps_mtu);
         let given = flatten_settings(&merged.settings);
-        let shared = shared.chain(selection::KEYS.into_iter().filter(|key| given.contains_key(*key)));
+        let shared = shared.chain(SELECTION_KEYS.into_iter().filter(|key| given.contains_key(*key)));
         merged.origins.extend(shared.map(|key| (key.to_owned(), cluster_origin())));
         (merged, differences)
     }

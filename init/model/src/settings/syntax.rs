@@ -239,6 +239,11 @@ pub fn is_pem_certificate(text: &str) -> bool {
     count > 0
 }
 
+/// The loopback, and interfaces that the CNI plugins, flannel and kube-proxy create on a running node.
+pub(crate) fn is_node_internal(interface: &str) -> bool {
+    interface == "lo" || ["cni", "flannel", "kube-", "veth"].iter().any(|prefix| interface.starts_with(prefix))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -9,10 +9,10 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 use strsim::osa_distance;
 
-use crate::etcd::upkeep::MIN_QUOTA;
 use crate::settings::owned::{ADMISSION_PLUGINS, SAME_VALUES, find_owner_reason};
+use crate::settings::programs::MIN_QUOTA;
 use crate::settings::quote_input;
-use crate::sources::tree::{DocumentNode, DocumentValue};
+use crate::settings::tree::{DocumentNode, DocumentValue};
 
 static SCHEMA: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(include_str!("upstream.json")).expect("a generated file"));

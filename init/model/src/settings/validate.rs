@@ -19,10 +19,9 @@ use crate::settings::platform::{MetadataAccess, MetadataServiceMode};
 use crate::settings::redaction::{contains_private_key, contains_token};
 use crate::settings::{
     Cidr, EgressSettings, Inputs, KubeProxyMode, NetworkBackend, NetworkSettings, NodeSettings, Origin, OsFragment,
-    OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, syntax,
+    OsSettings, RegistrySettings, Role, Settings, Source, SourcedValue, VolumeFile, syntax,
 };
 use crate::token::{Token, TokenKind};
-use crate::upgrade::source::VolumeFile;
 
 /// Most errors, and most warnings, that are reported at once. A serial console needs 90 µs for each character.
 const MAX_REPORTED: usize = 20;
@@ -124,7 +123,7 @@ pub fn validate_inputs(mut inputs: Inputs) -> Result<ValidatedSettings, Vec<Sett
 }
 
 /// Keeps the first [`MAX_REPORTED`] errors, and adds one that says how many more there are.
-pub(super) fn limit_errors(mut problems: Vec<SettingError>) -> Vec<SettingError> {
+pub(crate) fn limit_errors(mut problems: Vec<SettingError>) -> Vec<SettingError> {
     if let Some(more) = problems.len().checked_sub(MAX_REPORTED).filter(|more| *more > 0) {
         let origin = problems[MAX_REPORTED].origin.clone();
         problems.truncate(MAX_REPORTED);

@@ -5,6 +5,8 @@
 
 mod active_release;
 mod choice;
+pub mod minor;
+mod options;
 mod store;
 mod transition;
 mod unusable;
@@ -14,6 +16,7 @@ use std::fmt;
 
 pub use active_release::{ActiveRelease, CheckedBy, SkippedRelease};
 pub use choice::{list_boot_candidates, list_committed_releases};
+pub use options::UpgradeOptions;
 use serde::{Deserialize, Serialize};
 pub use store::{TABLE_FORMAT, parse_slots, serialize_slots};
 pub use transition::{MAX_INTERRUPTIONS, SlotEvent, TRANSITIONS, Transition, TransitionError};
@@ -24,8 +27,7 @@ use crate::release::manifest::Digest;
 use crate::release::signature::KeyId;
 use crate::release::signature::PublicSigningKey;
 use crate::release::{ReleaseVersion, TargetVersion};
-use crate::upgrade::UpgradeOptions;
-use crate::upgrade::minor::{BeforeFinish, MinorUpgrade};
+use crate::slots::minor::{BeforeFinish, MinorUpgrade};
 
 /// The slots on `/var`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -8,8 +8,7 @@ use crate::certificates::UnixSeconds;
 use crate::release::TargetVersion;
 use crate::release::manifest::Digest;
 use crate::slots::SlotState::{Committed, Condemned, Damaged, NextBoot, Pending, Staged, Suspect, Trial};
-use crate::slots::{HistoryEntry, Slot, SlotContent, SlotState, Slots};
-use crate::upgrade::UpgradeOptions;
+use crate::slots::{HistoryEntry, Slot, SlotContent, SlotState, Slots, UpgradeOptions};
 
 /// After this many trials without a verdict, the machine waits for an admin.
 pub const MAX_INTERRUPTIONS: u32 = 3;

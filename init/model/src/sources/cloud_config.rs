@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::settings::file_policy::{self, FileRejection};
 use crate::settings::redaction::redact_name;
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::settings::{EtcFile, Fragment, Origin, SettingError, keys, split_ssh_keys};
-use crate::sources::tree::{DocumentNode, DocumentValue};
 use crate::sources::{MAX_SOURCE_BYTES, gzip, network, schema};
 
 /// Most entries of a list.

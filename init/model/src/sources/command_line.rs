@@ -2,8 +2,8 @@
 
 use crate::settings::keys::{self, ValueType};
 use crate::settings::redaction::redact_name;
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::settings::{Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
-use crate::sources::tree::{DocumentNode, DocumentValue};
 use crate::sources::{network, reset, schema};
 
 /// Reads the parameters that begin with `kubeboot.`. In names, `_` and `-` are the same, as for the kernel. If a

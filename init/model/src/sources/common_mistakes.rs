@@ -78,7 +78,7 @@ fn describe_outcome(sources: &RawSources) -> String {
     let validated = match validate_inputs(parse_sources(sources)) {
         Ok(validated) => validated,
         Err(problems) => {
-            return crate::console_text::build_settings_error(&problems).render(crate::console_text::ColorMode::Plain);
+            return crate::settings::build_settings_error(&problems).render(crate::console_text::ColorMode::Plain);
         }
     };
     let mut out = if validated.token.is_some() { "token accepted\n".to_owned() } else { String::new() };

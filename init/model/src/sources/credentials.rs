@@ -1,7 +1,7 @@
 //! systemd credentials (systemd.exec(5), "Credentials"): `kubeboot.role`, `kubeboot.token`, `kubeboot.config`.
 
+use crate::settings::tree::DocumentNode;
 use crate::settings::{Fragment, Origin, SettingError, Source};
-use crate::sources::tree::DocumentNode;
 use crate::sources::{SecretBytes, decode_text, read_toml_or_yaml, reset, schema};
 
 /// Returns one fragment per credential. `kubeboot.role` and `kubeboot.token` take precedence over `kubeboot.config`.

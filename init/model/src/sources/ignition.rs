@@ -7,12 +7,13 @@ mod resource;
 use std::collections::BTreeMap;
 
 use ignition_config::v3_6::{File, Security, User};
-pub use resource::{ContentsError, RemoteFile};
+pub use resource::ContentsError;
 use serde::Deserialize;
 use zeroize::Zeroize as _;
 
-use crate::settings::{EtcFile, Fragment, Origin, SettingError, Source, is_pem_certificate, quote_input};
-use crate::sources::tree::{self, DocumentNode, DocumentValue};
+use crate::settings::remote_file::{RemoteFile, wipe_secrets};
+use crate::settings::tree::{DocumentNode, DocumentValue};
+use crate::settings::{EtcFile, Fragment, Origin, SettingError, Source, is_pem_certificate, quote_input, tree};
 use crate::sources::{
     MAX_SOURCE_BYTES, SecretBytes, add_syntax_error, cloud_config, command_line, decode_text, gzip, network, read_toml,
 };
@@ -75,7 +76,7 @@ impl Drop for AppliedPasswd {
 
 impl Drop for AppliedStorage {
     fn drop(&mut self) {
-        self.files.iter_mut().flatten().for_each(resource::wipe_secrets);
+        self.files.iter_mut().flatten().for_each(wipe_secrets);
     }
 }
 

@@ -6,10 +6,10 @@ use zeroize::Zeroizing;
 
 use crate::settings::keys::{self, ValueType};
 use crate::settings::redaction::contains_token;
-use crate::settings::{Fragment, Origin, SettingError, Source, quote_input};
+use crate::settings::tree::{DocumentNode, DocumentValue};
+use crate::settings::{Fragment, Origin, SettingError, Source, quote_input, tree};
 use crate::sources::command_line::{self, Parameter, split_parameters};
 use crate::sources::network::NETWORK_PARAMETERS;
-use crate::sources::tree::{self, DocumentNode, DocumentValue};
 use crate::sources::{add_syntax_error, decode_text, schema};
 
 /// The key under which the text has the parameters of dracut that were typed, such as `ip=`.

@@ -1,7 +1,7 @@
 //! A volume's metadata about the machine: NoCloud `meta-data` (YAML), ConfigDrive `meta_data.json`.
 
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::settings::{Fragment, Origin, SettingError, Source};
-use crate::sources::tree::{DocumentNode, DocumentValue};
 use crate::sources::{VolumeLayout, cloud_config, parse_yaml_keys};
 
 /// Reads the host name and the ssh keys. Ignores facts about the platform that require no action.

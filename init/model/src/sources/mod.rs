@@ -17,19 +17,18 @@ pub(crate) mod network;
 pub mod reset;
 pub(crate) mod schema;
 mod source_files;
-pub(crate) mod tree;
 mod user_data;
 mod volume;
 
 use std::collections::BTreeMap;
 
 pub use carried::carry_sources;
-pub use ignition::{ContentsError, RemoteFile};
+pub use ignition::ContentsError;
 pub use source_files::{ImageFormat, REJECTED_STATE, SourceFiles, check_sources, detect_volume_image, quote_parameter};
 pub use volume::{UserDataVolume, VolumeLayout};
 use zeroize::Zeroizing;
 
-use crate::settings::{Fragment, Inputs, Origin, SettingError, Source};
+use crate::settings::{Fragment, Inputs, Origin, SettingError, Source, tree};
 
 /// Longest source that is read, in bytes. Compressed data may not become longer than this either.
 pub const MAX_SOURCE_BYTES: usize = 1 << 20;
@@ -52,7 +51,7 @@ pub struct RawSources {
     pub carried: Option<SecretBytes>,
     /// `/usr/lib/kubeboot/kubeboot.toml`
     pub baked: Option<SecretBytes>,
-    /// The bodies of the remote files that were downloaded, by [`RemoteFile::request_id`].
+    /// The bodies of the remote files that were downloaded, by [`crate::settings::RemoteFile::request_id`].
     pub downloads: BTreeMap<Vec<u8>, SecretBytes>,
     /// Errors from reading the sources.
     pub problems: Vec<SettingError>,

@@ -4,7 +4,7 @@
 //! that an attached volume can't wipe a machine. ID is the cluster's id. The reset removes that id, so a request that
 //! stays in place does not affect the next cluster.
 
-use crate::plan::record::ClusterRecord;
+use crate::records::ClusterRecord;
 use crate::sources::{RawSources, command_line};
 
 /// The parameter's name below `kubeboot.`

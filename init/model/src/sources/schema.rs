@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
 use crate::settings::keys::{self, SettingKey, ValueType};
+use crate::settings::tree::{DocumentNode, DocumentValue, parse_yaml};
 use crate::settings::{Fragment, InputValue, Origin, SettingError, SourcedValue, mask_url_credentials, quote_input};
 use crate::sources::reset;
-use crate::sources::tree::{DocumentNode, DocumentValue, parse_yaml};
 
 /// Adds the settings in `node`, a map, to the fragment. Nested names are joined by dots.
 pub fn read_settings(fragment: &mut Fragment, node: &DocumentNode) {

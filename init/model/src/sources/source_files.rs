@@ -1,7 +1,7 @@
 //! Builds the sources of one machine from files and kernel parameters that a person names, for `kubeboot check`.
 
-use crate::console_text::{ErrorReport, build_settings_error};
-use crate::settings::{Origin, SettingError, Source, ValidatedSettings, validate_inputs};
+use crate::console_text::ErrorReport;
+use crate::settings::{Origin, SettingError, Source, ValidatedSettings, build_settings_error, validate_inputs};
 use crate::sources::{RawSources, SecretBytes, UserDataVolume, parse_sources};
 
 /// What the errors mean, in place of the state in which a boot leaves the machine.

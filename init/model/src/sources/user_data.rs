@@ -4,10 +4,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-use crate::settings::{Fragment, Origin, SettingError, Source, quote_input};
+use crate::settings::{Fragment, Origin, SettingError, Source, quote_input, tree};
 use crate::sources::jinja::{self, Filling};
 use crate::sources::{
-    SecretBytes, add_syntax_error, cloud_config, decode_text, gzip, ignition, mime, read_toml_or_yaml, tree,
+    SecretBytes, add_syntax_error, cloud_config, decode_text, gzip, ignition, mime, read_toml_or_yaml,
 };
 
 /// How deep gzip, MIME and base64 may be nested.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::settings::{Fragment, Inputs, Origin, SettingError, SettingWarning, Source};
-use crate::sources::tree::{self, DocumentNode};
+use crate::settings::tree::DocumentNode;
+use crate::settings::{Fragment, Inputs, Origin, SettingError, SettingWarning, Source, tree};
 use crate::sources::{SecretBytes, decode_text, metadata, network, user_data};
 
 /// The layout of the files on a volume.

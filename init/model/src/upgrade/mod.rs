@@ -8,11 +8,10 @@
 //! 6. [`trial`]: the verdict.
 //! 7. [`status`]: what admins are told.
 //!
-//! [`minor`] and [`os_image`] have what is special about those upgrades. [`crate::cluster_upgrade`] orders the
-//! machines.
+//! [`crate::slots::minor`] and [`os_image`] have what is special about those upgrades. [`crate::cluster_upgrade`]
+//! orders the machines.
 
 pub mod checks;
-pub mod minor;
 pub mod os_image;
 pub mod plan;
 pub mod readmission;
@@ -24,48 +23,8 @@ pub mod surroundings;
 pub mod swap;
 pub mod trial;
 
-use serde::{Deserialize, Serialize};
-
+pub use crate::slots::UpgradeOptions;
 use crate::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, Slots};
-
-/// How an admin wants an upgrade to run. Times are in seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UpgradeOptions {
-    /// Whether the machine reboots into the release, and out of it.
-    pub reboot: bool,
-    /// Whether the rules that may be waived are waived.
-    pub force: bool,
-    /// How long all health checks must keep passing.
-    pub hold: u32,
-    /// How long the health checks may fail.
-    pub timeout: u32,
-    /// How long pods may take to move before a reboot; none: they are not evicted.
-    pub drain_timeout: Option<u32>,
-    /// Whether the kubelet's minor version changes, for which pods move as before a reboot.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub changes_kubelet_minor: bool,
-    /// In an upgrade of the cluster: the number of the upgrade lease without which the machine does not go on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<u64>,
-}
-
-impl UpgradeOptions {
-    /// The timeout ends before Kubernetes evicts the pods of a node that is not Ready, which takes 300 s.
-    pub const DEFAULT: Self = UpgradeOptions {
-        reboot: false,
-        force: false,
-        hold: 60,
-        timeout: 240,
-        drain_timeout: Some(300),
-        changes_kubelet_minor: false,
-        lease: None,
-    };
-
-    /// Whether an unhealthy node or etcd is accepted. An upgrade of the cluster never accepts that.
-    pub fn waives_health(&self) -> bool {
-        self.force && self.lease.is_none()
-    }
-}
 
 /// What the supervisor does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

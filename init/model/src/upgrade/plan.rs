@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::facts::DiskSpace;
 use crate::newer_data::NewerData;
 use crate::preflight::format_size;
 use crate::release::compatibility::StagingContext;
@@ -12,7 +13,6 @@ use crate::slots::{ActiveRelease, ReleaseLocation, Slot, SlotState, Slots};
 use crate::upgrade::os_image::{RunningOsImage, choose_os_image_task};
 use crate::upgrade::readmission::describe_ended_pods;
 use crate::upgrade::rules::{self, Refusal, refuse};
-use crate::upgrade::surroundings::DiskSpace;
 use crate::upgrade::{UpgradeOptions, choose_task};
 
 /// What a plan needs to know about the machine.

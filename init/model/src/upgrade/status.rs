@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::cluster_records::objects::format_time;
 use crate::release::TargetVersion;
 use crate::release::manifest::Digest;
+use crate::slots::minor::{MinorStep, MinorUpgrade};
 use crate::slots::{ActiveRelease, HistoryEntry, Slot, SlotState, Slots};
 use crate::upgrade::choose_task;
-use crate::upgrade::minor::{MinorStep, MinorUpgrade};
 use crate::upgrade::os_image::{RunningOsImage, choose_os_image_task};
 
 /// What the supervisor is doing: the contents of [`crate::paths::UPGRADE_PROGRESS`].

@@ -157,7 +157,8 @@ impl Observation {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::upgrade::surroundings::{DiskSpace, Surroundings};
+    use crate::facts::DiskSpace;
+    use crate::upgrade::surroundings::Surroundings;
     use crate::upgrade::trial::*;
 
     /// Observes once a second. Returns the outcome and its time.

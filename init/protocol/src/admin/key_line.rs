@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::settings::Settings;
 
-use crate::enrolment::ssh;
+use crate::ssh;
 
 /// Longest line, in bytes.
 pub(super) const MAX_LINE_LENGTH: usize = 2048;

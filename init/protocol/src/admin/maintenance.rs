@@ -5,8 +5,9 @@ use model::cluster_upgrade::commands::UpgradeCommand;
 use model::cluster_upgrade::plan::ClusterPlan;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::facts::find_rfc1123_problem;
-use model::kubernetes::manifests;
-use model::settings::revision::MAX_TEXT_LENGTH;
+use model::kubernetes::addons::inventory::is_set_name;
+use model::revision::MAX_TEXT_LENGTH;
+use model::settings::manifests;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::plan::UpgradePlan;
 use model::upgrade::source::ReleaseSource;
@@ -101,7 +102,7 @@ pub enum MaintenanceRequest {
     /// Answer: [`model::kubernetes::addons::view::AddOnList`].
     AddonList {},
     /// Applies an upload of `length` bytes, objects in a JSON array, as the manifests of this name. Answer:
-    /// [`model::kubernetes::manifests::AppliedObjects`].
+    /// [`model::kubernetes::addons::inventory::AppliedObjects`].
     AddonApply {
         name: String,
         length: u64,
@@ -342,7 +343,7 @@ impl MaintenanceRequest {
                 format!("the files have more than {} MiB", manifests::MAX_TEXT_LENGTH >> 20),
                 "apply them in parts.",
             )),
-            Self::AddonApply { name, .. } if !manifests::is_set_name(name) => Err((
+            Self::AddonApply { name, .. } if !is_set_name(name) => Err((
                 "expected a name of at most 63 lower-case letters, digits, - and ., and not that of an add-on"
                     .to_owned(),
                 "give another with --name.",

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::admin::key_line::AdminKeyLine;
 use crate::admin::user::{USER_KIND, UserRole, UserSpec};
-use crate::enrolment::ssh::{SshSignatureError, check_key_type};
+use crate::ssh::{SshSignatureError, check_key_type};
 
 /// [`KIND_LABEL`] of admin keys.
 pub const ADMIN_KIND: &str = "admin";

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::admin::private_key_file::SshPrivateKey;
 use crate::admin::ssh_agent;
-use crate::enrolment::ssh::{SshReader, encode_strings};
+use crate::ssh::{SshReader, encode_strings};
 
 pub(super) const KEY_TYPE: &[u8] = b"ssh-ed25519";
 

@@ -2,7 +2,7 @@
 //!
 //! On the socket, each message follows its length (32 bits).
 
-use crate::enrolment::ssh::{self, SshReader};
+use crate::ssh::{self, SshReader};
 
 /// Longest message of an ssh-agent, in bytes: OpenSSH's `AGENT_MAX_LEN`.
 pub const MAX_MESSAGE_LENGTH: usize = 256 << 10;

@@ -16,18 +16,6 @@ pub fn describe_search_scope(address: IpAddr) -> String {
     format!("on the local network of {address} (multicast to {groups}, UDP port {PORT})")
 }
 
-/// Returns the reasons and fixes for a joining machine whose token matches several clusters.
-pub(crate) fn explain_several_clusters(clusters: &[String]) -> (Vec<String>, Vec<&'static str>) {
-    let mut reasons =
-        vec!["several clusters answer to this token: one seed was used to bootstrap more than one".to_owned()];
-    reasons.extend(clusters.iter().map(|cluster| format!("cluster {cluster}")));
-    let fixes = vec![
-        "name a control plane of the cluster to join: kubeboot.join=HOST",
-        "and reset every machine of the other cluster: kubeboot --node ADDRESS reset",
-    ];
-    (reasons, fixes)
-}
-
 /// Builds the error of a founder whose seed already belongs to a cluster.
 pub fn report_existing_cluster(discovered: &DiscoveredControlPlanes) -> ErrorReport {
     ErrorReport {

@@ -12,8 +12,8 @@ use crate::enrolment::handshake_error::HandshakeError;
 use crate::enrolment::message::{AdminProof, ConnectionPurpose, Message, ProtocolVersions, max_length};
 pub use crate::enrolment::server_proof::VerifiedNode;
 use crate::enrolment::server_proof::{PendingServer, VerifiedServer};
-use crate::enrolment::ssh;
 use crate::enrolment::transcript::{Exporter, SignatureLabel};
+use crate::ssh;
 
 /// What happens during the handshake.
 pub enum AdminEvent<'a> {

@@ -1,7 +1,7 @@
 //! Why a handshake failed, for the side that started it: what the console says, and how to fix it.
 
 use model::certificates::UnixSeconds;
-use model::certificates::statement::StatementError;
+use model::cluster_records::statement::StatementError;
 use model::cluster_upgrade::plan::MAX_KUBELET_MINOR_SKEW;
 use model::codec::DecodeError;
 use model::console_text::ErrorReport;

@@ -9,7 +9,6 @@ use model::facts::diagnosis::NetworkStep;
 use model::release::ReleaseVersion;
 use model::token::NodeRole;
 
-use crate::discovery;
 use crate::enrolment::PORT;
 use crate::enrolment::handshake_error::{HandshakeContext, HandshakeError, describe_state, summarize_failure};
 use crate::enrolment::message::{ConnectionPurpose, Rejection};
@@ -151,9 +150,7 @@ impl JoinAttemptError {
             JoinAttemptError::HandshakeFailed { server, error } => {
                 return error.to_report(&context.handshake_context(server));
             }
-            JoinAttemptError::SeveralClusters { clusters } => {
-                discovery::console_text::explain_several_clusters(clusters)
-            }
+            JoinAttemptError::SeveralClusters { clusters } => explain_several_clusters(clusters),
             JoinAttemptError::NameNotResolved { name, reason } => (
                 vec![format!("the name {name} can't be resolved: {reason}")],
                 vec!["correct the name (kubeboot.join=), or give an address; a name needs a name server that knows it"],
@@ -260,6 +257,18 @@ pub fn build_missing_token_report(role: NodeRole) -> ErrorReport {
              kubeboot.token="
         )],
     }
+}
+
+/// Returns the reasons and fixes for a joining machine whose token matches several clusters.
+fn explain_several_clusters(clusters: &[String]) -> (Vec<String>, Vec<&'static str>) {
+    let mut reasons =
+        vec!["several clusters answer to this token: one seed was used to bootstrap more than one".to_owned()];
+    reasons.extend(clusters.iter().map(|cluster| format!("cluster {cluster}")));
+    let fixes = vec![
+        "name a control plane of the cluster to join: kubeboot.join=HOST",
+        "and reset every machine of the other cluster: kubeboot --node ADDRESS reset",
+    ];
+    (reasons, fixes)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use model::certificates::{Sign, UnixSeconds, profile, signing_request, verification};
+use model::cluster_records::statement::NodeStatement;
 use model::codec::SIGNATURE_LENGTH;
 use model::hex::decode_hex;
 use model::plan::record::ClusterRecord;
@@ -17,7 +18,6 @@ use crate::enrolment::message::{
 };
 use crate::enrolment::server_proof::{PendingServer, VerifiedServer};
 use crate::enrolment::transcript::{Exporter, SignatureLabel};
-use model::certificates::statement::NodeStatement;
 
 /// How a machine authenticates itself.
 #[derive(Clone)]

@@ -33,7 +33,6 @@ pub mod rate_limiter;
 pub mod rejection_reason;
 pub mod server;
 mod server_proof;
-pub mod ssh;
 pub mod transcript;
 
 use std::time::Duration;

@@ -13,7 +13,7 @@ use model::token::NodeRole;
 use crate::enrolment::api_server_releases::ReleaseRange;
 use crate::enrolment::decision::MAX_CLOCK_SKEW;
 use crate::enrolment::message::{ProtocolVersions, Rejection};
-use crate::enrolment::ssh::SshSignatureError;
+use crate::ssh::SshSignatureError;
 
 /// Why a join token is not accepted. The joining machine learns only that it is not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,12 +7,13 @@
 //! unknown, it uses a key that can't match.
 
 use model::certificates::expiry::ValidityState;
-use model::certificates::statement::NodeStatement;
 use model::certificates::{CertificateSpec, LeafCertificate, UnixSeconds, signing_request};
+use model::cluster_records::statement::NodeStatement;
 use model::codec::SIGNATURE_LENGTH;
 use model::token::compute_fingerprint;
 use zeroize::Zeroizing;
 
+use crate::enrolment::ServerKeys;
 use crate::enrolment::access_log::{AccessLogEntry, ClientClaims, HandshakeOutcome};
 use crate::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy, decide_admission};
 use crate::enrolment::message::{
@@ -21,7 +22,7 @@ use crate::enrolment::message::{
 };
 use crate::enrolment::rejection_reason::RejectionReason;
 use crate::enrolment::transcript::{Exporter, SignatureLabel, Transcript, hint_matches};
-use crate::enrolment::{ServerKeys, ssh};
+use crate::ssh;
 
 /// How often the facts for a request are looked up when other changes conflict with its admission.
 const MAX_LOOKUPS: u8 = 4;

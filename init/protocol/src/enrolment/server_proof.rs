@@ -1,8 +1,8 @@
 //! Verifies the server's proof on the client side. Before that, the client sends nothing that depends on a
 //! secret. A machine accepts only the proof of a control plane, an admin also that of a worker.
 
-use model::certificates::statement::StatementError;
 use model::certificates::{UnixSeconds, verification};
+use model::cluster_records::statement::StatementError;
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 

@@ -7,8 +7,8 @@ use aws_lc_rs::digest;
 use model::codec::{DecodeError, Decoder, append_bytes, append_length};
 
 use crate::admin::objects::AdminObject;
-use crate::enrolment::ssh;
 use crate::mesh::record::MAX_RECORD_BODY;
+use crate::ssh;
 
 /// The format version that this release writes and reads.
 const FORMAT: u8 = 1;

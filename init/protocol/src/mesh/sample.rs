@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use model::certificates::statement::NodeStatement;
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::token::{NodeRole, Seed, SigningKey};
 use zeroize::Zeroizing;
 

@@ -13,7 +13,7 @@
 //!                ← SyncExchange  what was wanted
 //! ```
 
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, append_bytes, append_length};
 use zeroize::Zeroizing;
 

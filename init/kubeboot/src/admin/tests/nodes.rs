@@ -131,7 +131,7 @@ fn progress_and_keepalives_are_sent_while_pods_move() {
         steps[1..].iter().cloned().map(RemovalProgress::Completed).collect::<Vec<_>>()
     );
     let line = cluster.wait_for_log(": node remove w-7: done");
-    assert!(line.contains(&protocol::enrolment::ssh::format_fingerprint(&decode_public_key(ADA))), "{line}");
+    assert!(line.contains(&protocol::ssh::format_fingerprint(&decode_public_key(ADA))), "{line}");
 }
 
 /// Collects lines and counts the keepalives.

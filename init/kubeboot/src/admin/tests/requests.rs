@@ -35,7 +35,7 @@ fn admin_gets_kubeconfig_without_sending_its_private_key() {
     let issued: IssuedCertificate = cluster.request_json(ADA, &request);
     let certificate_fields = verification::parse_certificate(issued.certificate.as_bytes()).unwrap();
     let authority = verification::parse_certificate(issued.authority.as_bytes()).unwrap();
-    let fingerprint = protocol::enrolment::ssh::format_fingerprint(&decode_public_key(ADA));
+    let fingerprint = protocol::ssh::format_fingerprint(&decode_public_key(ADA));
     let expected = user::describe_admin_certificate(&fingerprint, 7 * DAY);
     assert_eq!(verification::verify_leaf(&certificate_fields, &authority, &expected, clock::unix_seconds()), Ok(()));
     assert_eq!(verification::derive_public_key(key.as_bytes()), Ok(certificate_fields.public_key.clone()));
@@ -315,10 +315,7 @@ fn removed_admin_stops_receiving_followed_logs() {
     let followed = AdminRequest::Logs { unit: None, follow: true, lines: 1 };
     std::thread::scope(|scope| {
         let client = scope.spawn(|| cluster.request(BOB, &followed));
-        cluster.wait_for_log(&format!(
-            "admitted admin {}",
-            protocol::enrolment::ssh::format_fingerprint(&decode_public_key(BOB))
-        ));
+        cluster.wait_for_log(&format!("admitted admin {}", protocol::ssh::format_fingerprint(&decode_public_key(BOB))));
         let remove = AdminRequest::AdminRemove { key: public_line(BOB, ""), allow_last: false };
         let _: Value = cluster.request_json(ADA, &remove);
         let error = client.join().unwrap().unwrap_err();

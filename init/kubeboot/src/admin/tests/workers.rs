@@ -1,8 +1,8 @@
 //! The admin API of a worker, on loopback: which admins it serves, which requests it answers, and servers that pose as
 //! a worker.
 
-use model::certificates::statement::NodeStatement;
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::plan::record::ApiEndpoints;
 use model::settings::Role;
 use model::token::{NodeRole, Seed};
@@ -157,7 +157,7 @@ fn worker_rejects_and_logs_an_unknown_ssh_key() {
     assert_eq!(error.exit, 7);
     assert!(error.why[0].contains("the worker w-1 does not know this ssh key as an admin's"), "{error:?}");
     let line = worker.wait_for_log("its ssh key does not administer the cluster");
-    assert!(line.contains(&protocol::enrolment::ssh::format_fingerprint(&decode_public_key(BOB))), "{line}");
+    assert!(line.contains(&protocol::ssh::format_fingerprint(&decode_public_key(BOB))), "{line}");
     assert!(!worker.has_logged("status"));
 }
 
@@ -199,7 +199,7 @@ fn worker_needs_a_valid_statement_to_prove_its_identity() {
     let file = worker.root.path(paths::WORKER_STATEMENT);
     let states: [&dyn Fn(); 3] =
         [&|| std::fs::remove_file(&file).unwrap(), &|| std::fs::write(&file, b"damaged").unwrap(), &|| {
-            worker.renew_statement(clock::unix_seconds() - model::certificates::statement::STATEMENT_LIFETIME - 60)
+            worker.renew_statement(clock::unix_seconds() - model::cluster_records::statement::STATEMENT_LIFETIME - 60)
         }];
     for state in states {
         state();

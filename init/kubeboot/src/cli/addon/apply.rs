@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use model::exit::Exit;
-use model::kubernetes::manifests::{AppliedObjects, MAX_TEXT_LENGTH, parse_objects};
+use model::kubernetes::addons::inventory::AppliedObjects;
+use model::settings::manifests::{MAX_TEXT_LENGTH, parse_objects};
 use protocol::admin::AdminRequest;
 use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::Value;

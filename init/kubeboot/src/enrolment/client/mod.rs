@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::certificates::profile::build_node_specs;
-use model::certificates::statement::NodeStatement;
 use model::certificates::{Sign as _, UnixSeconds};
+use model::cluster_records::statement::NodeStatement;
 use model::console_text::{self, ErrorReport};
 use model::facts::diagnosis::NetworkStep;
 use model::hex::decode_hex;

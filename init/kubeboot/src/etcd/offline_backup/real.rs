@@ -9,7 +9,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::certificates::CertificateAuthority;
 use model::kubernetes::addons::{self, AddOnInputs};
-use model::kubernetes::{encryption, sample};
+use model::kubernetes::sample;
+use model::paths;
 use model::plan::record::NodeIdentity;
 use model::plan::{self, ControlPlaneSpec};
 use model::settings::Settings;
@@ -56,7 +57,7 @@ fn start_control_plane(root: &SystemRoot, data_root: &SystemRoot) -> ([TestProce
         format!("--etcd-servers={ETCD_URL}"),
         "--bind-address=127.0.0.1".to_owned(),
         format!("--secure-port={}", fixture::API_PORT),
-        format!("--encryption-provider-config={}", root.path(encryption::PATH).display()),
+        format!("--encryption-provider-config={}", root.path(paths::ENCRYPTION_CONFIG).display()),
     ]);
     let server = fixture::spawn_program(&locate_program("KUBE_APISERVER"), &flags, &logs.join("kube-apiserver.log"));
     let api = fixture::create_admin_client(root);
@@ -73,7 +74,9 @@ fn locate_older_file(older: &SystemRoot, path: &str) -> PathBuf {
 fn run_older_cluster(older: &SystemRoot, root: &SystemRoot) -> String {
     // The samples' own leaf certificates expire, so only the keys that outlive a machine are theirs.
     fixture::create_founder(root);
-    for path in [encryption::PATH.to_owned(), format!("{}/sa.key", paths::PKI), format!("{}/sa.pub", paths::PKI)] {
+    for path in
+        [paths::ENCRYPTION_CONFIG.to_owned(), format!("{}/sa.key", paths::PKI), format!("{}/sa.pub", paths::PKI)]
+    {
         std::fs::copy(locate_older_file(older, &path), root.path(&path)).unwrap();
     }
     let ([server, mut etcd], api) = start_control_plane(root, older);

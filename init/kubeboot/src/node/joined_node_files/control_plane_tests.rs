@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use model::certificates::shared_keys::SharedKey;
 use model::certificates::signing_request::check_node_requests;
 use model::certificates::{CertificateAuthority, CertificateSpec, LeafCertificate, verification};
 use model::etcd::{Member, Membership};
@@ -11,7 +12,6 @@ use model::kubernetes::{self, sample};
 use model::paths;
 use model::plan::joined_node_spec::split_at_enrolment;
 use model::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
-use model::plan::shared_keys::SharedKey;
 use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, control_plane_join};
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;

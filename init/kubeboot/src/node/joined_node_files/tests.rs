@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
 use model::certificates::signing_request::check_node_requests;
-use model::certificates::statement::NodeStatement;
 use model::certificates::{CertificateAuthority, DAY, verification};
 use model::cluster_records::NodeRecord;
+use model::cluster_records::statement::NodeStatement;
 use model::kubernetes::sample;
 use model::paths;
 use model::plan::StateError;

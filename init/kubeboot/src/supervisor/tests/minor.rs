@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use model::release::{ReleaseManifest, ReleaseVersion, sample};
 use model::settings::Role;
+use model::slots::minor::MinorStep;
 use model::slots::{Slot, Slots};
 use model::upgrade::UpgradeOptions;
-use model::upgrade::minor::MinorStep;
 
 use crate::release::slot_table;
 use crate::supervisor::tests::fake_system::{BOOT_TIME, FakeSystem, Fault, Moment};

@@ -24,12 +24,13 @@ use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 use model::cluster_upgrade::holder::{choose_options, find_slot_to_leave};
 use model::cluster_upgrade::order::NodeStep;
 use model::cluster_upgrade::report::StepProgress;
-use model::cluster_upgrade::{Rollout, UpgradeLease, limit_text};
+use model::cluster_upgrade::{Rollout, UpgradeLease};
+use model::console_text::limit_text;
 use model::etcd::snapshots::SnapshotKind;
 use model::ports;
 use model::slots::ReleaseLocation;
+use model::slots::minor::MinorStep;
 use model::upgrade::UpgradeOptions;
-use model::upgrade::minor::MinorStep;
 use model::upgrade::plan::plan_upgrade;
 use tracing::warn;
 

@@ -8,9 +8,7 @@ use model::kubernetes::API_PORT;
 use model::kubernetes::kubeconfig::KUBELET_PATH;
 use model::paths;
 use model::registry::find_login_url;
-use model::settings::revision::effects::{
-    build_token_review, find_ineffective_field, judge_token_review, list_reported_fields,
-};
+use model::revision::effects::{build_token_review, find_ineffective_field, judge_token_review, list_reported_fields};
 use model::settings::{Settings, mask_url_credentials};
 use model::upgrade::checks::ReleaseProcess;
 use reqwest::tls::TlsInfo;

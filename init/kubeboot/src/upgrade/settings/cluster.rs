@@ -8,8 +8,8 @@ use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
 use model::cluster_upgrade::settings::{self, access};
+use model::revision::{Overlay, Revision, derive_secret_version};
 use model::settings::SettingError;
-use model::settings::revision::{Overlay, Revision, derive_secret_version};
 use model::upgrade::UpgradeOptions;
 use serde_json::Value;
 

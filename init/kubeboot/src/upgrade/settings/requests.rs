@@ -10,7 +10,7 @@ use model::cluster_upgrade::report::StepProgress;
 use model::cluster_upgrade::settings::record::{Attempt, ChangeKind, ChangeRequest};
 use model::cluster_upgrade::settings::{SettingsReport, SettingsRollout};
 use model::paths;
-use model::settings::revision::Overlay;
+use model::revision::Overlay;
 use model::upgrade::UpgradeOptions;
 
 use crate::api_client::ApiClient;

@@ -8,10 +8,10 @@ use serde_json::Value;
 use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::kubernetes::static_pods::POD_NAMES;
+use crate::revision::effects::KUBELET_BOOT_FIELDS;
+use crate::revision::{Revision, Values};
 use crate::settings::keys::{self, Effect};
 use crate::settings::pinned::format_value;
-use crate::settings::revision::effects::KUBELET_BOOT_FIELDS;
-use crate::settings::revision::{Revision, Values};
 
 /// The answer to `kubeboot settings diff`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,8 +12,8 @@ use sha2::{Digest as _, Sha256};
 use crate::hex::encode_hex;
 use crate::kubernetes::addons::build_control_plane_labels;
 use crate::kubernetes::kubelet::{is_restricted_label, parse_taint};
+use crate::revision::{DIGEST_LABEL, Revision};
 use crate::settings::Settings;
-use crate::settings::revision::{DIGEST_LABEL, Revision};
 
 const RECORD_ANNOTATION: &str = "kubeboot.local/marks";
 /// The most bytes of first labels, and of first taints, that fit into a node's report.

@@ -22,10 +22,11 @@ use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::order::NodeStep;
 use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::cluster_upgrade::settings::record::RevisionRecord;
-use crate::cluster_upgrade::{NodeFailure, UpgradeState, limit_text};
+use crate::cluster_upgrade::{NodeFailure, UpgradeState};
+use crate::console_text::limit_text;
 use crate::release::manifest::Digest;
+use crate::revision::{self, Revision};
 use crate::settings::Settings;
-use crate::settings::revision::{self, Revision};
 use crate::slots::LaterFields;
 use crate::upgrade::UpgradeOptions;
 
@@ -190,4 +191,10 @@ impl UpgradeState {
             (_, release, _) => release.is_none(),
         }
     }
+}
+
+/// Returns the revision that decides, and whether it will stay. Objects are deleted only then.
+pub fn find_deciding_revision(state: &UpgradeState) -> (Option<&Revision>, bool) {
+    let revision = state.settings.as_ref().map(|rollout| rollout.find_settled_revision());
+    (revision, state.settings.as_ref().is_none_or(|rollout| rollout.is_rolled_out))
 }

@@ -6,9 +6,10 @@ use crate::cluster_upgrade::order::{NodeStanding, NodeStep, WaitReason};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
 use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::cluster_upgrade::settings::{SettingsReport, SettingsRollout};
-use crate::cluster_upgrade::{NodeFailure, UpgradeLease, UpgradeState, limit_text};
+use crate::cluster_upgrade::{NodeFailure, UpgradeLease, UpgradeState};
+use crate::console_text::limit_text;
 use crate::release::manifest::Digest;
-use crate::settings::revision::Revision;
+use crate::revision::Revision;
 
 const MAX_PROVEN: usize = 32;
 

@@ -6,7 +6,7 @@ use crate::cluster_upgrade::report::StepProgress;
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::release::manifest::Digest;
-use crate::settings::revision::Overlay;
+use crate::revision::Overlay;
 use crate::upgrade::UpgradeOptions;
 
 const FORMAT: u32 = 1;
@@ -131,7 +131,7 @@ impl RevisionRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::revision::Revision;
+    use crate::revision::Revision;
 
     fn build_overlay(max_pods: u32) -> Overlay {
         Revision::parse(&format!("kubelet.config.maxPods = {max_pods}")).unwrap().build_overlay(&[0], false)

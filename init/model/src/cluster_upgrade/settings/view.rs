@@ -8,7 +8,8 @@ use crate::cluster_upgrade::order::{NodeStanding, WaitReason};
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::cluster_upgrade::settings::order::choose_next_nodes;
 use crate::cluster_upgrade::view::{ClusterUpgradeView, NodeView, describe_node};
-use crate::cluster_upgrade::{NodeFailure, UpgradeState, limit_text};
+use crate::cluster_upgrade::{NodeFailure, UpgradeState};
+use crate::console_text::limit_text;
 
 impl ClusterUpgradeView {
     /// The answer to `kubeboot settings status`.

@@ -6,7 +6,7 @@ use crate::cluster_upgrade::settings::diff::SettingsDiff;
 use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::cluster_upgrade::settings::{SettingsReport, access};
 use crate::cluster_upgrade::tests::*;
-use crate::settings::revision::Revision;
+use crate::revision::Revision;
 
 const MAX_PODS: &str = "kubelet.config.maxPods = 200\n";
 
@@ -14,8 +14,7 @@ impl Cluster {
     fn with_settings() -> Self {
         let mut cluster = Cluster::new(SAME_MINOR);
         (0..7).for_each(|it| {
-            cluster.report(it).settings =
-                Some(SettingsReport { format: crate::settings::revision::FORMAT, ..Default::default() })
+            cluster.report(it).settings = Some(SettingsReport { format: crate::revision::FORMAT, ..Default::default() })
         });
         cluster
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::{AddOn, is_known_addon};
+use crate::settings::is_dns_name;
 
 /// The ConfigMap's path in the API.
 pub const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
@@ -141,6 +142,29 @@ pub fn find_dropped_objects(listed: &Inventory, wanted: &Inventory) -> Vec<(Stri
 pub fn belongs_to_addon(object: &Value, addon: &str) -> bool {
     let labels = object.pointer("/metadata/labels").and_then(Value::as_object);
     labels.and_then(|labels| labels.get(ADDON_LABEL)).and_then(Value::as_str) == Some(addon)
+}
+
+/// What the name of a set's inventory, a ConfigMap in `kube-system`, begins with.
+pub const INVENTORY_PREFIX: &str = "kubeboot-manifests-";
+
+/// The label of these ConfigMaps.
+pub const INVENTORY_LABEL: &str = "kubeboot.local/manifests";
+
+/// What one application of some objects has done.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppliedObjects {
+    /// The number of applied objects, whether or not they changed.
+    pub applied: usize,
+    pub removed: Vec<String>,
+    /// Dropped objects that hold data, and so stay.
+    pub kept: Vec<String>,
+    /// Dropped objects that a purge would remove.
+    pub outdated: Vec<String>,
+}
+
+/// The name becomes the value of a label, which the add-ons have too.
+pub fn is_set_name(name: &str) -> bool {
+    name.len() <= 63 && is_dns_name(name) && !is_known_addon(name)
 }
 
 #[cfg(test)]

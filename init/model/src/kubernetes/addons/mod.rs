@@ -22,11 +22,11 @@ use std::collections::BTreeMap;
 
 pub use addresses::DEFINITIONS_PATH;
 use serde_json::Value;
-pub use workload::{NODE_LABEL, PROGRAMS};
+pub use workload::PROGRAMS;
 
-use crate::kubernetes::addons::selection::Selection;
 use crate::newer_data::{NewerData, ReadError};
 use crate::settings::Settings;
+use crate::settings::addons::Selection;
 
 /// What switches an add-on on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::console_text::table::render_table;
-use crate::kubernetes::addons::selection::Selection;
+use crate::settings::addons::Selection;
 
 /// The answer to `kubeboot addon list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

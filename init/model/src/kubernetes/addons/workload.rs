@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::kubernetes::PAUSE_IMAGE;
 use crate::kubernetes::addons::coredns;
 use crate::paths;
+use crate::settings::addons::NODE_LABEL;
 use crate::settings::programs::merge_values;
 
 /// The names of the binary `addons` of a release (`image/components/addons/main.go`).
@@ -16,8 +17,6 @@ pub const PROGRAMS: [&str; 6] = [
     "metrics-server",
     "volume-provisioner",
 ];
-/// The label of the nodes whose release has these programs. Each agent sets it once its node is Ready.
-pub const NODE_LABEL: &str = "kubeboot.local/addons";
 pub(super) const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 pub(super) const SYSTEM_NAMESPACE: &str = "kube-system";
 pub(super) const READ: &[&str] = &["get", "list", "watch"];

@@ -6,8 +6,9 @@ use sha2::{Digest as _, Sha256};
 use crate::hex::encode_hex;
 use crate::kubernetes::containerd::build_proxy_variables;
 use crate::kubernetes::static_pods::{CIPHER_SUITES, Mount, Probes, StaticPod};
-use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, encryption, format_endpoint, policies};
+use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, format_endpoint, policies};
 use crate::no_proxy::list_node_networks;
+use crate::paths;
 use crate::settings::{join_with_commas, url_has_credentials};
 
 pub(super) const NAME: &str = "kube-apiserver";
@@ -120,7 +121,7 @@ fn build_hardening_flags() -> Vec<(&'static str, String)> {
         ("audit-log-path", format!("{AUDIT_LOG_DIR}/audit.log")),
         ("audit-policy-file", policies::AUDIT_PATH.to_owned()),
         ("authentication-config", policies::AUTHENTICATION_PATH.to_owned()),
-        ("encryption-provider-config", encryption::PATH.to_owned()),
+        ("encryption-provider-config", paths::ENCRYPTION_CONFIG.to_owned()),
         ("profiling", "false".to_owned()),
         ("service-account-extend-token-expiration", "false".to_owned()),
         ("tls-cipher-suites", CIPHER_SUITES.join(",")),

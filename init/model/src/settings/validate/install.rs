@@ -1,6 +1,6 @@
 //! Validates the settings of the installer.
 
-use crate::install::{DiskRule, InstallSettings};
+use crate::settings::install::{DiskRule, InstallSettings};
 use crate::settings::syntax::is_label_value;
 use crate::settings::validate::Validator;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::kubernetes::manifests::parse_objects;
 use crate::settings::keys::{self, CREDENTIALS_KEY, ValueType};
+use crate::settings::manifests::parse_objects;
 use crate::settings::programs::{CloudProvider, Document, Flags, MetricsListener, ProgramSettings};
 use crate::settings::upstream::{Mistake, check_feature_gate, check_flag, convert_document};
 use crate::settings::validate::{Validator, keep_last_values};

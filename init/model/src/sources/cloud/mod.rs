@@ -20,7 +20,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 pub use service::{MetadataError, MetadataRequest, MetadataResponse, MetadataService};
 
-use crate::sources::tree::{self, DocumentNode, DocumentValue};
+use crate::settings::tree::{self, DocumentNode, DocumentValue};
 use crate::sources::{SecretBytes, VolumeLayout};
 
 /// The address of the metadata service on every cloud.

@@ -3,9 +3,9 @@
 use aws_lc_rs::digest;
 use data_url::{DataUrl, DataUrlError};
 use ignition_config::v3_6::{File, Resource};
-use zeroize::{Zeroize as _, Zeroizing};
+use zeroize::Zeroizing;
 
-use crate::settings::{Origin, quote_input};
+use crate::settings::{RemoteFile, quote_input};
 use crate::sources::{MAX_SOURCE_BYTES, SecretBytes, gzip};
 
 /// Why the contents of a file can't be used. Each message completes "found …".
@@ -51,21 +51,7 @@ impl ContentsError {
     }
 }
 
-/// A file whose contents are on a web server. Its URL and headers may hold secrets, so it has no `Debug`.
-#[derive(Clone)]
-pub struct RemoteFile {
-    pub origin: Origin,
-    /// Certificate authorities that the config adds to those of the image, in PEM.
-    pub authorities: Vec<u8>,
-    pub(super) file: File,
-}
-
 impl RemoteFile {
-    /// The file's path on the machine.
-    pub fn path(&self) -> &str {
-        &self.file.path
-    }
-
     pub fn url(&self) -> &str {
         read_source(self.file.contents.as_ref())
     }
@@ -92,19 +78,6 @@ impl RemoteFile {
     /// Decompresses a downloaded body, and verifies its digest.
     pub fn decode_and_verify_body(&self, body: &[u8]) -> Result<SecretBytes, ContentsError> {
         decompress_and_verify(self.file.contents.as_ref(), Zeroizing::new(body.to_vec()))
-    }
-}
-
-impl Drop for RemoteFile {
-    fn drop(&mut self) {
-        wipe_secrets(&mut self.file);
-    }
-}
-
-pub(super) fn wipe_secrets(file: &mut File) {
-    for resource in file.contents.iter_mut().chain(file.append.iter_mut().flatten()) {
-        resource.source.zeroize();
-        resource.http_headers.iter_mut().flatten().for_each(|header| header.value.zeroize());
     }
 }
 

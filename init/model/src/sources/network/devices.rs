@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::facts::is_node_internal;
 use crate::settings::quote_input;
+use crate::settings::syntax::is_node_internal;
+use crate::settings::tree::DocumentNode;
 use crate::sources::network::{Link, MAX_ENTRIES, NetworkConfigReader, is_interface_pattern};
-use crate::sources::tree::DocumentNode;
 
 const MAX_VLAN_ID: u32 = 4094;
 /// The kernel's limit for interfaces on top of each other (`MAX_NEST_DEV`).

@@ -2,13 +2,13 @@
 //!
 //! systemd-network-generator reads them too, but only from the running kernel, and it drops a bond's options.
 
+use crate::settings::tree::DocumentNode;
 use crate::settings::{Fragment, Origin};
 use crate::sources::command_line::Parameter;
 use crate::sources::network::devices::{Device, DeviceKind, list_upper};
 use crate::sources::network::{
     Link, MAX_ENTRIES, NetworkConfigReader, Route, parameters, parse_prefix_length, store_links,
 };
-use crate::sources::tree::DocumentNode;
 
 /// The parameters that create interfaces.
 pub const DEVICE_PARAMETERS: [&str; 3] = ["bond", "bridge", "vlan"];

@@ -1,9 +1,9 @@
 //! Judges network configuration in places where kubeboot does not apply it. If the node's address may depend on it, it
 //! is an error. Otherwise a note is enough.
 
-use crate::settings::{Fragment, Source};
+use crate::settings::tree::{DocumentNode, DocumentValue};
+use crate::settings::{Fragment, Source, tree};
 use crate::sources::network::{Link, parse_cidr, read_links};
-use crate::sources::tree::{self, DocumentNode, DocumentValue};
 
 /// Keys of versions 1 and 2 that matter even without an address below them.
 const NETWORK_KEYS: [&str; 12] = [

@@ -19,12 +19,11 @@ use std::net::IpAddr;
 
 pub use dracut::{DEVICE_PARAMETERS, NETWORK_PARAMETERS, read_network_parameters};
 pub use misplaced::{asks_only_for_dhcp, is_harmless_file, is_network_parameter};
-pub use render::is_same_network;
 
 use crate::settings::redaction::redact_name;
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::settings::{Fragment, Origin, SettingError, SettingWarning, Source, quote_input};
 use crate::sources::parse_yaml_keys;
-use crate::sources::tree::{DocumentNode, DocumentValue};
 
 /// Most interfaces, and most entries of a list.
 const MAX_ENTRIES: usize = 128;

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use strsim::osa_distance;
 
+use crate::settings::tree::DocumentNode;
 use crate::sources::network::devices::{Device, DeviceKind, list_lower_ids};
 use crate::sources::network::parameters::read_parameter;
 use crate::sources::network::{Link, NetworkConfigReader, Route, version1};
-use crate::sources::tree::DocumentNode;
 
 /// The keys of a link that are applied, or that only identify it.
 const LINK_KEYS: [&str; 6] = ["id", "vif_id", "type", "name", "ethernet_mac_address", "mtu"];

@@ -1,8 +1,8 @@
 //! The parameters of bonds and bridges. Each has netplan's name, one or more of the kernel or of ifupdown, and systemd's.
 
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::sources::network::NetworkConfigReader;
 use crate::sources::network::devices::{Device, DeviceKind};
-use crate::sources::tree::{DocumentNode, DocumentValue};
 
 #[derive(Clone, Copy)]
 enum ParameterType {

@@ -7,8 +7,6 @@ use crate::sources::network::devices::{Device, list_masters, list_upper};
 use crate::sources::network::{Link, Route};
 
 const HEADER: &str = "# Written by kubeboot from network-config, rendering 2.\n";
-/// Pinned files with this header have no default metric, no client identifier and no `Kind=`.
-const FIRST_HEADER: &str = "# Written by kubeboot from network-config.\n";
 /// netplan's metric for routes from DHCP. People choose the metrics of their other routes to fit it.
 const DHCP_ROUTE_METRIC: &str = "100";
 
@@ -157,27 +155,4 @@ fn write_setting(out: &mut String, name: &str, value: Option<impl std::fmt::Disp
         // Writing to a String can't fail.
         let _ = writeln!(out, "{name}={value}");
     }
-}
-
-/// Returns whether pinned files come from the same network-config as those that were rendered now.
-pub fn is_same_network(pinned: &[NetworkdFile], now: &[NetworkdFile]) -> bool {
-    let is_same_file = |(pinned, now): (&NetworkdFile, &NetworkdFile)| {
-        if !pinned.text.starts_with(FIRST_HEADER) {
-            return pinned == now;
-        }
-        let [(pinned_defaults, pinned_others), (defaults, others)] = [pinned, now].map(split_defaulted_lines);
-        pinned.name == now.name && pinned_others == others && pinned_defaults.iter().all(|line| defaults.contains(line))
-    };
-    pinned.len() == now.len() && pinned.iter().zip(now).all(is_same_file)
-}
-
-/// Splits a file's settings into those for which the first rendering had no default, and the others.
-fn split_defaulted_lines(file: &NetworkdFile) -> (Vec<&str>, Vec<&str>) {
-    let settings = file.text.lines().filter(|line| line.contains('='));
-    settings
-        // A second address repeats that of `[Link]`.
-        .filter_map(|line| if line.starts_with("MACAddress=") { line.split(' ').next() } else { Some(line) })
-        .partition(|line| {
-            ["ClientIdentifier=", "Kind=", "Metric=", "RouteMetric="].iter().any(|key| line.starts_with(key))
-        })
 }

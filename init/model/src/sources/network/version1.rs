@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use crate::settings::Cidr;
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::sources::network::devices::{Device, DeviceKind, list_lower_ids};
 use crate::sources::network::parameters::read_parameters;
 use crate::sources::network::{Link, NetworkConfigReader, Route, count_address_bits, parse_cidr, parse_prefix_length};
-use crate::sources::tree::{DocumentNode, DocumentValue};
 
 /// Keys of a subnet that do not affect how the machine is reached.
 const IGNORED_SUBNET_KEYS: [&str; 4] = ["broadcast", "scope", "pointopoint", "control"];

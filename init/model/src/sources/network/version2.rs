@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
+use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::sources::network::devices::{Device, DeviceKind};
 use crate::sources::network::parameters::read_parameters;
 use crate::sources::network::{Link, NetworkConfigReader, Route};
-use crate::sources::tree::{DocumentNode, DocumentValue};
 
 /// netplan's other keys of an Ethernet interface. The machine gets its address without them.
 const IGNORED_ETHERNET_KEYS: [&str; 33] = [

@@ -10,7 +10,7 @@ use model::ssh::SshPublicKey;
 use ssh_key::private::{KeypairData, RsaKeypair};
 use zeroize::Zeroizing;
 
-use crate::enrolment::ssh::encode_strings;
+use crate::ssh::encode_strings;
 
 struct Curve {
     name: &'static str,

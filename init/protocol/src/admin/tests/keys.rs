@@ -10,7 +10,7 @@ use crate::admin::sample::*;
 use crate::admin::ssh_agent::{
     SshAgentError, parse_identities, parse_signature, request_identities, request_signature,
 };
-use crate::enrolment::ssh::{self, encode_strings};
+use crate::ssh::{self, encode_strings};
 
 /// Created with `ssh-keygen -t ed25519 -N '' -C test` for this test, and used nowhere else.
 const PRIVATE_KEY: &str = include_str!("made_by_ssh_keygen");

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use model::certificates::CertificateAuthority;
-use model::certificates::statement::NodeStatement;
+use model::certificates::shared_keys::{HeldKey, SharedKey};
+use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, decode_role, encode_role};
 use model::plan::record::ApiEndpoints;
-use model::plan::shared_keys::{HeldKey, SharedKey};
 use model::token::NodeRole;
 use zeroize::Zeroizing;
 

@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::certificates::UnixSeconds;
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, KEY_LENGTH, SIGNATURE_LENGTH, encode_role};
 use model::hex::decode_hex;
 use model::plan::record::ClusterRecord;

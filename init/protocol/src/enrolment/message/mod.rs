@@ -13,7 +13,7 @@ pub use hello::{
     ClusterIdentity, ConnectionPurpose, FIRST_VERSION_WITH_RETURNS, FIRST_VERSION_WITH_STATEMENTS, Hello,
     ProtocolVersions, ServerProof, WorkerProof,
 };
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder};
 use model::facts::MAX_NODE_NAME_LENGTH;
 use model::release::ReleaseVersion;

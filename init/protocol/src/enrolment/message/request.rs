@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use model::certificates::UnixSeconds;
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, KEY_LENGTH, SIGNATURE_LENGTH};
 use model::facts::MAX_NODE_NAME_LENGTH;
 use model::release::ReleaseVersion;
@@ -54,7 +54,7 @@ pub struct TokenProof {
 pub struct AdminProof {
     /// The ssh public key (RFC 4253 §6.6).
     pub key: Vec<u8>,
-    /// An ssh signature ([`crate::enrolment::ssh`]) over all earlier messages and the key, with a label for admins.
+    /// An ssh signature ([`crate::ssh`]) over all earlier messages and the key, with a label for admins.
     pub signature: Vec<u8>,
 }
 

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use aws_lc_rs::digest;
-use model::certificates::statement::NodeStatement;
+use model::certificates::shared_keys::SharedKey;
 use model::certificates::{CertificateAuthority, Sign, UnixSeconds, profile, sample};
+use model::cluster_records::statement::NodeStatement;
 use model::cluster_records::{NodeRecord, TokenOrigin, TokenRecord};
 use model::plan::record::ClusterRecord;
-use model::plan::shared_keys::SharedKey;
 use model::token::{JoinToken, NodeRole, SECRET_LENGTH, Seed, SigningKey};
 use zeroize::Zeroizing;
 

@@ -10,7 +10,7 @@ use crate::enrolment::message::{Message, Rejection};
 use crate::enrolment::rejection_reason::RejectionReason;
 use crate::enrolment::sample::world::*;
 use crate::enrolment::server::{ServerEvent, ServerHandshake};
-use crate::enrolment::ssh::{self, SshSignatureError, encode_strings};
+use crate::ssh::{self, SshSignatureError, encode_strings};
 
 /// An ssh key derived from a number.
 struct SshKey(Ed25519KeyPair);

@@ -1,6 +1,6 @@
 //! How honest handshakes end: what is granted, what is recorded, and what is never sent.
 
-use model::certificates::statement::{NodeStatement, StatementError};
+use model::cluster_records::statement::{NodeStatement, StatementError};
 use model::plan::record::ClusterRecord;
 use model::token::{NodeRole, SECRET_LENGTH, Seed, Token, TokenKind};
 

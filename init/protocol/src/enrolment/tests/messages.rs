@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use model::certificates::CertificateAuthority;
-use model::certificates::statement::NodeStatement;
+use model::certificates::shared_keys::SharedKey;
+use model::cluster_records::statement::NodeStatement;
 use model::codec::DecodeError;
 use model::plan::record::ClusterRecord;
-use model::plan::shared_keys::SharedKey;
 use model::release::ReleaseVersion;
 use model::token::NodeRole;
 use proptest::prelude::*;

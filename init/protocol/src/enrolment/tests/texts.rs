@@ -1,6 +1,6 @@
 //! Every failure has a text that names the fix, and every reason has a line in the server's log.
 
-use model::certificates::statement::StatementError;
+use model::cluster_records::statement::StatementError;
 use model::codec::DecodeError;
 use model::console_text::ColorMode;
 use model::facts::NameProblem;
@@ -11,7 +11,7 @@ use crate::enrolment::admin_handshake::VerifiedNode;
 use crate::enrolment::handshake_error::{HandshakeContext, HandshakeError, ServerProofError};
 use crate::enrolment::message::{ConnectionPurpose, ProtocolVersions, Rejection};
 use crate::enrolment::rejection_reason::{BootstrapWindowEnd, JoinTokenError, RejectionReason};
-use crate::enrolment::ssh::SshSignatureError;
+use crate::ssh::SshSignatureError;
 
 const NOW: u64 = 1_800_000_000;
 

@@ -3,7 +3,7 @@
 
 use model::certificates::DAY;
 use model::certificates::expiry::ValidityState;
-use model::certificates::statement::{NodeStatement, STATEMENT_LIFETIME, StatementError};
+use model::cluster_records::statement::{NodeStatement, STATEMENT_LIFETIME, StatementError};
 use model::token::{NodeRole, SigningKey, compute_fingerprint};
 
 use crate::enrolment::access_log::HandshakeOutcome;
@@ -15,8 +15,8 @@ use crate::enrolment::rejection_reason::RejectionReason;
 use crate::enrolment::sample::messages::modify_proof;
 use crate::enrolment::sample::world::*;
 use crate::enrolment::server::{Effect, ServerContext, ServerEvent, ServerHandshake, ServerRole};
-use crate::enrolment::ssh::{encode_signed_data, encode_strings};
 use crate::enrolment::transcript::{SignatureLabel, Transcript, compute_hint};
+use crate::ssh::{encode_signed_data, encode_strings};
 
 /// The number of the worker's node key.
 const WORKER_KEY: u8 = 21;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use duplicate_identity::DuplicateIdentity;
 use failure_detector::FailureDetector;
 use hellos::Hellos;
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 use model::codec::DecodeError;
 use streams::PeerStreams;
 pub use update_queue::MAX_QUEUED_UPDATES;

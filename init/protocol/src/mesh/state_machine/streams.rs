@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use model::certificates::statement::NodeStatement;
+use model::cluster_records::statement::NodeStatement;
 
 use crate::mesh::announcement::{NodeHandle, NodeId};
 use crate::mesh::packet::GossipUpdate;

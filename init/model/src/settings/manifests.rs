@@ -1,34 +1,11 @@
 //! Users' own manifests: YAML or JSON texts with Kubernetes objects.
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::kubernetes::addons::is_known_addon;
 use crate::settings::is_dns_name;
 
 /// The longest text of `kubeboot addon apply`, in bytes.
 pub const MAX_TEXT_LENGTH: usize = 16 << 20;
-/// What the name of a set's inventory, a ConfigMap in `kube-system`, begins with.
-pub const INVENTORY_PREFIX: &str = "kubeboot-manifests-";
-/// The label of these ConfigMaps.
-pub const INVENTORY_LABEL: &str = "kubeboot.local/manifests";
-
-/// What one application of some objects has done.
-#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedObjects {
-    /// The number of applied objects, whether or not they changed.
-    pub applied: usize,
-    pub removed: Vec<String>,
-    /// Dropped objects that hold data, and so stay.
-    pub kept: Vec<String>,
-    /// Dropped objects that a purge would remove.
-    pub outdated: Vec<String>,
-}
-
-/// The name becomes the value of a label, which the add-ons have too.
-pub fn is_set_name(name: &str) -> bool {
-    name.len() <= 63 && is_dns_name(name) && !is_known_addon(name)
-}
 
 /// Parses all documents, and the items of lists. The error completes "found …", and repeats no text, which may be a
 /// Secret.
@@ -81,7 +58,7 @@ pub fn sort_for_applying(objects: &mut [Value]) {
 
 #[cfg(test)]
 mod tests {
-    use crate::kubernetes::manifests::*;
+    use crate::settings::manifests::*;
 
     #[test]
     fn documents_and_lists_are_read_as_kubectl_reads_them() {

@@ -2,7 +2,7 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::engine::general_purpose::STANDARD;
 use proptest::prelude::*;
 
-use crate::enrolment::ssh::*;
+use crate::ssh::*;
 
 const MESSAGE: &[u8] = b"what the two sides said";
 

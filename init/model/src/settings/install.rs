@@ -1,20 +1,36 @@
-//! The value of `install.disk`: conditions that a disk must meet, with commas between them.
+//! The settings of the installer.
 
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use crate::facts::matches_glob;
-use crate::install::InstallDisk;
+use serde::{Deserialize, Serialize};
 
 /// With more, a pattern could take very long to compare.
 const MAX_WILDCARDS: usize = 4;
 const MAX_LENGTH: usize = 255;
 
+/// `install.*`. `docs/settings.md` describes each key. Unused ones are not stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InstallSettings {
+    #[serde(rename = "install.disk", skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
+    #[serde(rename = "install.erase", skip_serializing_if = "Option::is_none")]
+    pub erase: Option<bool>,
+    #[serde(rename = "install.reinstall", skip_serializing_if = "Option::is_none")]
+    pub reinstall: Option<String>,
+    #[serde(rename = "install.keep-var", skip_serializing_if = "Option::is_none")]
+    pub keep_var: Option<bool>,
+    #[serde(rename = "install.encrypt", skip_serializing_if = "Option::is_none")]
+    pub encrypt: Option<bool>,
+}
+
+/// The value of `install.disk`: conditions that a disk must meet, with commas between them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskRule(Vec<Condition>);
+pub struct DiskRule(pub(crate) Vec<Condition>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Condition {
+pub(crate) enum Condition {
     Any,
     Path(String),
     Serial(String),
@@ -48,7 +64,7 @@ fn parse_condition(text: &str) -> Option<Condition> {
 }
 
 /// Tools show blanks in a model's name as they are, or as underscores.
-fn normalize(text: &str) -> String {
+pub(crate) fn normalize(text: &str) -> String {
     text.trim().to_lowercase().replace('_', " ")
 }
 
@@ -82,17 +98,4 @@ fn parse_size(text: &str) -> Option<u64> {
     };
     let number: f64 = number.trim().parse().ok().filter(|number| (0.0..1e6).contains(number))?;
     Some((number * unit as f64) as u64)
-}
-
-impl DiskRule {
-    pub fn fits(&self, disk: &InstallDisk) -> bool {
-        let matches = |pattern: &str, text: &str| !text.is_empty() && matches_glob(pattern.as_bytes(), text.as_bytes());
-        self.0.iter().all(|condition| match condition {
-            Condition::Any => true,
-            Condition::Path(pattern) => disk.links.iter().chain([&disk.path]).any(|path| matches(pattern, path)),
-            Condition::Serial(pattern) => matches(pattern, &normalize(&disk.serial)),
-            Condition::Model(pattern) => matches(pattern, &normalize(&disk.model)),
-            Condition::Size(range) => range.contains(&disk.bytes),
-        })
-    }
 }

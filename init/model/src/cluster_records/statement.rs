@@ -174,7 +174,7 @@ impl NodeStatement {
 #[cfg(test)]
 mod tests {
     use crate::certificates::DAY;
-    use crate::certificates::statement::*;
+    use crate::cluster_records::statement::*;
 
     fn sample_statement() -> NodeStatement {
         let (role, name, node_key) = (NodeRole::Worker, "one".to_owned(), [7; KEY_LENGTH]);

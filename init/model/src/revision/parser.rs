@@ -2,16 +2,15 @@
 
 use serde_json::{Value, json};
 
-use crate::kubernetes::addons::selection;
+use crate::revision::{DIGEST_LABEL, FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
+use crate::settings::addons::SELECTION_KEYS;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Effect, URL_KEYS};
 use crate::settings::pinned::flatten_settings;
-use crate::settings::revision::{DIGEST_LABEL, FORMAT, MAX_TEXT_LENGTH, Part, Revision, Values};
-use crate::settings::validate::limit_errors;
+use crate::settings::tree::{DocumentNode, DocumentValue, parse_toml};
 use crate::settings::{
-    Fragment, InputValue, Inputs, Origin, SettingError, Source, quote_input, syntax, validate_inputs,
+    Fragment, InputValue, Inputs, Origin, SettingError, Source, limit_errors, quote_input, syntax, validate_inputs,
 };
 use crate::sources::schema::read_settings;
-use crate::sources::tree::{DocumentNode, DocumentValue, parse_toml};
 
 const MAX_PARTS: usize = 256;
 const RESERVED_LABELS: [&str; 2] = ["node-role.kubernetes.io/control-plane", DIGEST_LABEL];
@@ -44,7 +43,7 @@ impl Revision {
             let selector = parse_selector(&take_entry(&mut group, "match").unwrap_or_default());
             let values = parse_values(&group, &mut errors);
             let expected = "it before the first [[nodes]], because add-ons belong to the whole cluster";
-            let misplaced = selection::KEYS.iter().filter(|key| values.contains_key(**key));
+            let misplaced = SELECTION_KEYS.iter().filter(|key| values.contains_key(**key));
             errors.extend(misplaced.map(|key| build_error(key, group.line, "a value for some nodes", expected)));
             match selector {
                 Ok(part) => parts.push(Part { values, ..part }),

@@ -6,11 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
-use crate::kubernetes::addons::selection::Selection;
 use crate::kubernetes::static_pods::POD_NAMES;
 use crate::kubernetes::{RenderContext, RenderedFile, render_agent_files, render_boot_files};
 use crate::paths;
 use crate::settings::Settings;
+use crate::settings::addons::Selection;
 use crate::settings::keys::{self, Effect};
 use crate::settings::owned::drop_owned_fields;
 use crate::settings::pinned::flatten_settings;

@@ -3,9 +3,10 @@
 use zeroize::Zeroizing;
 
 use crate::certificates::CertificateAuthority;
-use crate::kubernetes::encryption;
 use crate::paths;
-use crate::plan::control_plane_spec::SERVICE_ACCOUNT_KEY;
+
+/// The key that signs ServiceAccount tokens.
+pub const SERVICE_ACCOUNT_KEY: &str = "/etc/kubernetes/pki/sa.key";
 
 /// A secret of the cluster that every control plane holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +38,7 @@ impl SharedKey {
         match self {
             SharedKey::Authority(authority) => authority.key_path(),
             SharedKey::ServiceAccount => SERVICE_ACCOUNT_KEY,
-            SharedKey::Encryption => encryption::PATH,
+            SharedKey::Encryption => paths::ENCRYPTION_CONFIG,
             SharedKey::Identity => paths::IDENTITY_KEY,
         }
     }

@@ -235,9 +235,9 @@ pub fn render_token_table(rows: &[TokenListEntry]) -> String {
 mod tests {
     use crate::cluster_records::NodeRecord;
     use crate::cluster_records::objects::format_token_holder;
-    use crate::console_text::tokens::*;
     use crate::sources::{RawSources, UserDataVolume};
     use crate::token::SECRET_LENGTH;
+    use crate::welcome::tokens::*;
 
     #[test]
     fn token_set_renders_with_instructions() {

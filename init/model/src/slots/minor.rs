@@ -113,7 +113,7 @@ impl Slots {
 #[cfg(test)]
 mod tests {
     use crate::release::manifest::Digest;
-    use crate::upgrade::minor::*;
+    use crate::slots::minor::*;
 
     #[test]
     fn only_a_snapshot_from_before_undoes_the_finish() {

@@ -6,6 +6,7 @@
 //!
 //! [`crate::cluster_upgrade::settings`] orders the nodes, and has what each of them stores.
 
+mod addons;
 pub mod effects;
 mod overlay;
 mod parser;
@@ -19,8 +20,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::kubernetes::addons::{build_control_plane_labels, selection};
+use crate::kubernetes::addons::build_control_plane_labels;
 use crate::release::manifest::Digest;
+use crate::settings::addons::SELECTION_KEYS;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Scope, SettingKey};
 use crate::settings::{Role, Settings};
 
@@ -66,7 +68,7 @@ impl Part {
     fn select_values(&self, is_control_plane: bool) -> Values {
         // Of the add-ons, a worker only has to know whether the cluster has DNS.
         let is_for_workers = |key: &SettingKey| {
-            key.scope != Scope::ControlPlane && (key.name == "addons" || !selection::KEYS.contains(&key.name))
+            key.scope != Scope::ControlPlane && (key.name == "addons" || !SELECTION_KEYS.contains(&key.name))
         };
         let applies = |key: &str| is_control_plane || keys::find_key(key).is_none_or(is_for_workers);
         self.values.iter().filter(|(key, _)| applies(key)).map(|(key, value)| (key.clone(), value.clone())).collect()

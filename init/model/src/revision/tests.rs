@@ -6,10 +6,10 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use crate::kubernetes::sample;
+use crate::revision::effects::*;
+use crate::revision::*;
 use crate::settings::Settings;
 use crate::settings::keys::{Effect, KEYS};
-use crate::settings::revision::effects::*;
-use crate::settings::revision::*;
 
 const TEXT: &str = "kubelet.config = {maxPods = 200, podPidsLimit = 100}
     api.extra-args.event-ttl = '2h'

@@ -477,7 +477,7 @@ fn shorten_message(message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::sources::tree::*;
+    use crate::settings::tree::*;
 
     /// Formats the tree as text: `name:value@line`.
     fn format_tree(node: &DocumentNode) -> String {

@@ -230,7 +230,7 @@ fn encode_json(record: &impl Serialize) -> String {
 mod tests {
     use serde_json::json;
 
-    use crate::plan::record::*;
+    use crate::records::*;
     use crate::token::Seed;
 
     fn signed_record() -> ClusterRecord {

@@ -1,11 +1,14 @@
 //! The texts at the end of a boot: for a cluster or worker that is ready, and for a machine without a role.
 
+pub mod screen;
+pub mod tokens;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
 use zeroize::Zeroizing;
 
-use crate::console_text::{ColorMode, TextStyle, format_duration, tokens};
+use crate::console_text::{ColorMode, TextStyle, format_duration};
 use crate::settings::Role;
 use crate::token::{JoinToken, NodeRole, Seed};
 
@@ -213,3 +216,6 @@ pub fn render_prompt_help(has_shell: bool, colors: ColorMode) -> String {
         + &tokens.unwrap_or_default()
         + &line(join, "join the token's cluster; if it is on another network, put HOST before the token")
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::kubelet::is_same_taint;
 use crate::release::manifest::Digest;
+use crate::revision::Values;
 use crate::settings::addons::find_address_conflict;
 use crate::settings::keys::{self, CREDENTIALS_KEY, CREDENTIALS_SECRET_KEY, Effect};
 use crate::settings::programs::merge_values;
-use crate::settings::revision::Values;
 use crate::settings::{Settings, syntax, validate_stored_settings};
 
 /// The values of the parts that select a node, in order. The default changes nothing.
