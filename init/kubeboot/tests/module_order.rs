@@ -1,4 +1,4 @@
-//! Tests that each module of `init/kubeboot/src` imports only modules below it in the table of `docs/architecture.md`,
+//! Tests that each module imports only modules below it in its crate's table in `docs/architecture.md`,
 //! so that there is no cycle. Tests may import upwards: some need a whole server.
 #![allow(clippy::disallowed_methods, reason = "a test that reads the sources")]
 
@@ -6,15 +6,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Returns the modules of the table, the top one first.
-fn read_module_order() -> Vec<&'static str> {
-    let (_, section) = include_str!("../../../docs/architecture.md").split_once("\n## Modules\n").expect("a section");
+const CRATES: [&str; 3] = ["kubeboot", "protocol", "model"];
+
+/// Returns the modules of a crate's table, the top one first.
+fn read_module_order(crate_name: &str) -> Vec<&'static str> {
+    let heading = format!("\n### Modules of `{crate_name}`\n");
+    let (_, section) = include_str!("../../../docs/architecture.md").split_once(&heading).expect("a section");
     let lines = section.lines().take_while(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect()
 }
 
-fn source_folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+fn source_folder(crate_name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(crate_name).join("src")
 }
 
 /// Removes lines of comments and `#[cfg(test)]` modules from code that rustfmt has formatted.
@@ -68,32 +71,39 @@ fn list_imports(code: &str, depth: usize) -> BTreeSet<&str> {
     imports
 }
 
-#[test]
-fn table_lists_every_module_once() {
-    let root = fs::read_to_string(source_folder().join("lib.rs")).unwrap();
-    let (mut declared, mut listed) = (list_submodules(&root).collect::<Vec<_>>(), read_module_order());
-    declared.sort_unstable();
-    listed.sort_unstable();
-    assert_eq!(declared, listed, "lib.rs (left) differs from the modules in docs/architecture.md (right)");
-}
-
-#[test]
-fn modules_import_only_downwards() {
-    let order = read_module_order();
+fn list_upward_imports(crate_name: &str) -> Vec<String> {
+    let (order, folder) = (read_module_order(crate_name), source_folder(crate_name));
     let mut upwards = Vec::new();
     for (rank, top) in order.iter().enumerate() {
         let mut modules = vec![PathBuf::from(top)];
         while let Some(module) = modules.pop() {
             let files = [module.with_extension("rs"), module.join("mod.rs")];
-            let file = files.iter().find(|file| source_folder().join(file).exists());
-            let file = file.unwrap_or_else(|| panic!("neither of {files:?} exists"));
-            let code = remove_tests_and_comments(&fs::read_to_string(source_folder().join(file)).unwrap());
+            let file = files.iter().find(|file| folder.join(file).exists());
+            let file = file.unwrap_or_else(|| panic!("neither of {files:?} exists in {crate_name}"));
+            let code = remove_tests_and_comments(&fs::read_to_string(folder.join(file)).expect("a source file"));
             modules.extend(list_submodules(&code).map(|name| module.join(name)));
             let imports = list_imports(&code, module.iter().count()).into_iter();
             let forbidden = imports.filter(|name| !order[rank..].contains(name));
-            upwards.extend(forbidden.map(|name| format!("{} imports {name}", file.display())));
+            upwards.extend(forbidden.map(|name| format!("{crate_name}/src/{} imports {name}", file.display())));
         }
     }
+    upwards
+}
+
+#[test]
+fn table_lists_every_module_once() {
+    for name in CRATES {
+        let root = fs::read_to_string(source_folder(name).join("lib.rs")).unwrap();
+        let (mut declared, mut listed) = (list_submodules(&root).collect::<Vec<_>>(), read_module_order(name));
+        declared.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(declared, listed, "lib.rs of {name} (left) differs from its table in docs/architecture.md (right)");
+    }
+}
+
+#[test]
+fn modules_import_only_downwards() {
+    let upwards: Vec<_> = CRATES.into_iter().flat_map(list_upward_imports).collect();
     assert!(upwards.is_empty(), "move what is shared down; the order is in docs/architecture.md: {upwards:#?}");
 }
 
