@@ -1,31 +1,47 @@
 //! Keeps the add-ons applied, and tidies up after their programs on this node.
 
+use std::cell::Cell;
 use std::time::Duration;
 
+use model::cluster_upgrade::report::has_older_control_plane;
 use model::cluster_upgrade::settings::find_deciding_revision;
 use model::kubernetes::addons::view::describe_conflict;
-use model::kubernetes::addons::{self, AddOn, inventory, policies};
+use model::kubernetes::addons::{self, AddOn, coredns, inventory, policies};
 use model::paths;
 use model::timeline::{EventKind, StepOutcome};
+use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::{info, warn};
 
 use crate::agent::Agent;
-use crate::agent::schedule::AgentTask;
+use crate::agent::schedule::{Change, Outcome, TaskResult};
 use crate::cluster::addons::{find_conflict, gather_inputs, read_selection};
-use crate::cluster::dns;
 use crate::cluster::inventory::apply_addons;
+use crate::cluster::{dns, reconcile};
 use crate::machine::event_log::EventWriter;
+use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::{clock, files, process};
-use crate::upgrade::cluster::store;
+use crate::upgrade::cluster::store::{self, list_nodes};
 
 /// How long after a boot new add-ons wait for the node to be Ready. It may never be, without its user's network plugin.
 const MAX_DEFERRAL: Duration = Duration::from_secs(600);
 const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How the add-ons were last applied.
+#[derive(Default)]
+pub(super) struct AppliedAddOns {
+    /// The number of nodes, up to two.
+    node_count: Cell<usize>,
+    /// Whether new add-ons wait for this node to be Ready.
+    has_deferred: Cell<bool>,
+}
+
 impl Agent<'_> {
-    pub(super) fn reconcile_addons(&mut self, events: &mut EventWriter) -> Result<(), HostError> {
+    pub(super) fn reconcile_addons(&self, applied: &AppliedAddOns, events: &mut EventWriter) -> TaskResult {
+        if self.this_node.release.emulated_version.is_some() || self.is_left_to_older_release(true)? {
+            return Ok(Outcome::Done);
+        }
         let (start, api) = (clock::monotonic(), self.api());
         let state = store::read_object(&api)?.state;
         let (revision, is_final) = find_deciding_revision(&state);
@@ -33,11 +49,11 @@ impl Agent<'_> {
         let purge = is_final && (revision.is_some() || self.this_node.settings.revision.is_none());
         let selection = read_selection(&api, &self.this_node, revision)?;
         let inputs = gather_inputs(self.root, &api, &selection)?;
-        let mut wanted =
-            self.keep_due_addons(addons::build_addons(&selection.lay_over(&self.this_node.settings), &inputs))?;
+        let mut wanted = self
+            .keep_due_addons(applied, addons::build_addons(&selection.lay_over(&self.this_node.settings), &inputs))?;
         dns::keep_admins_changes(&api, &mut wanted)?;
         let (changes, newer) = apply_addons(&api, &wanted, purge)?;
-        self.node_count = inputs.node_count;
+        applied.node_count.set(inputs.node_count);
         changes.removed.iter().for_each(|object| info!("removed {object}, which no add-on needs any more"));
         addons::describe_newer_addons(&newer).iter().for_each(|line| info!("{line}"));
         let names: Vec<&str> = wanted.iter().map(|addon| addon.name.as_str()).collect();
@@ -47,18 +63,18 @@ impl Agent<'_> {
             outcome: StepOutcome::Done,
             seconds: (clock::monotonic() - start).as_secs_f64(),
         });
-        Ok(())
+        Ok(Outcome::Done)
     }
 
     /// Leaves out the new add-ons that wait for the node, and those that would take a user's objects.
-    fn keep_due_addons(&mut self, wanted: Vec<AddOn>) -> Result<Vec<AddOn>, HostError> {
+    fn keep_due_addons(&self, applied: &AppliedAddOns, wanted: Vec<AddOn>) -> Result<Vec<AddOn>, HostError> {
         let (api, mut due) = (self.api(), Vec::new());
         let recorded = inventory::parse_config_map(api.get_optional(inventory::PATH)?.as_ref());
         for addon in wanted {
             if recorded.contains_key(&addon.name) {
                 due.push(addon);
             } else if addons::find_addon(&addon.name).is_some_and(|it| !it.is_urgent) && self.is_booting() {
-                self.has_deferred_addons = true;
+                applied.has_deferred.set(true);
             } else if let Some(object) = find_conflict(&api, &addon)? {
                 info!("{}", describe_conflict(&addon.name, &object));
             } else {
@@ -74,23 +90,15 @@ impl Agent<'_> {
         !is_ready && clock::monotonic() < MAX_DEFERRAL
     }
 
-    pub(super) fn release_deferred_addons(&mut self) {
-        if self.has_deferred_addons && self.is_booting() {
-            self.schedule.set_next_run(AgentTask::DeferredAddOns, clock::monotonic() + READY_POLL_INTERVAL);
-        } else if std::mem::take(&mut self.has_deferred_addons) {
-            self.schedule.trigger(&[AgentTask::AddOns]);
-        }
-    }
-
     /// Removes the rules of `policies` if its pod has gone without doing so, as when the add-on was disabled while this
     /// machine was off. They would drop pods' connections for good. The agent's sandbox may not change rules.
-    pub(super) fn remove_stale_policy_rules(&self) -> Result<(), HostError> {
+    pub(super) fn remove_stale_policy_rules(&self) -> TaskResult {
         let (link, node) = (self.root.path(policies::BOOT_LINK), &self.this_node.node.name);
         let query = format!("fieldSelector=spec.nodeName%3D{node}&labelSelector=k8s-app%3D{}", policies::PROGRAM);
         if !link.is_symlink()
             || !self.api().get(&format!("/api/v1/namespaces/kube-system/pods?{query}"))?["items"][0].is_null()
         {
-            return Ok(());
+            return Ok(Outcome::Done);
         }
         let script =
             policies::TABLES.map(|table| format!("add table inet {table}; delete table inet {table}")).join("; ");
@@ -100,7 +108,7 @@ impl Agent<'_> {
             START_TIMEOUT,
         )?;
         info!("removed the rules of the add-on policies, which has no pod on this node");
-        files::remove_file(&link).context(policies::BOOT_LINK)
+        files::remove_file(&link).context(policies::BOOT_LINK).map(|()| Outcome::Done)
     }
 
     /// Has the add-ons' programs of an earlier release restarted. The API server answers by now, so the kubelet can do
@@ -113,5 +121,40 @@ impl Agent<'_> {
                 warn!("the add-ons keep the programs of the previous release until the next boot: {error}");
             }
         }
+    }
+
+    pub(super) fn runs_coredns(&self) -> bool {
+        self.this_node.settings.addons.iter().any(|addon| addon == coredns::NAME)
+    }
+
+    /// While releases are mixed, only the oldest one applies its objects, so that they don't flap.
+    fn is_left_to_older_release(&self, counts_absent: bool) -> Result<bool, HostError> {
+        let ThisNode { node, release, .. } = &self.this_node;
+        let mut control_planes = list_nodes(&self.api(), CONTROL_PLANE_LABEL)?;
+        control_planes.retain(|other| other.is_ready || counts_absent);
+        let version = release.version.parse().map_err(HostError::unexpected)?;
+        Ok(has_older_control_plane(&control_planes, &node.name, (version, release.digest)))
+    }
+
+    /// Restores the policies that limit what nodes may do. They protect the cluster, so they don't wait for a control
+    /// plane that is away.
+    pub(super) fn restore_admission_policies(&self) -> TaskResult {
+        if !self.is_left_to_older_release(false)? {
+            reconcile::ensure_policies(&self.api(), &self.this_node.settings.cluster)?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// CoreDNS has a replica on the cluster's second node.
+    pub(super) fn compare_node_count(&self, applied: &AppliedAddOns) -> TaskResult {
+        let differs = reconcile::count_nodes_up_to_two(&self.api())? != applied.node_count.get();
+        Ok(if differs { Outcome::Found(vec![Change::AddOns]) } else { Outcome::Done })
+    }
+
+    pub(super) fn release_deferred_addons(&self, applied: &AppliedAddOns) -> Outcome {
+        if applied.has_deferred.get() && self.is_booting() {
+            return Outcome::Postponed(READY_POLL_INTERVAL);
+        }
+        Outcome::Found(Vec::from_iter(applied.has_deferred.take().then_some(Change::AddOns)))
     }
 }

@@ -1,4 +1,5 @@
-//! The server for admins, which every node runs. It starts with the agent and depends on no other service.
+//! The server for admins, which every node runs. It starts with the agent and depends on no other service. On a
+//! control plane it also admits machines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,8 @@ use tracing::{info, warn};
 
 use crate::admin::output::Programs;
 use crate::agent::Agent;
+use crate::agent::schedule::{Outcome, TaskResult};
+use crate::boot::health;
 use crate::mesh::controller::MeshController;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::worker::{WorkerServer, build_admin_lookup};
@@ -51,5 +54,38 @@ impl Agent<'_> {
         let admin_lookup =
             build_admin_lookup(self.root, &self.this_node, self.mesh.as_ref().map(MeshController::status_reader))?;
         WorkerServer::new(self.root, &self.this_node, Programs::default(), admin_lookup)?.serve()
+    }
+
+    /// Prepares everything that enrolment needs, then admits machines to the cluster. Later runs restore what is
+    /// missing.
+    pub(super) fn open_enrolment(&mut self) -> TaskResult {
+        self.serve_admins();
+        // `serve_admins` has logged why there is none.
+        let Some(enrolment) = &self.enrolment else { return Ok(Outcome::Postponed(Duration::ZERO)) };
+        enrolment.prepare_objects()?;
+        if !enrolment.is_open() {
+            // Other machines rely on the cluster from now on. With this marker, later boots treat missing etcd data
+            // as an error instead of creating it again.
+            health::mark_ready(self.root);
+            enrolment.open();
+            info!("machines with a token can join on port {PORT}");
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Tasks wait for this, because the cluster's objects are not prepared before, and enrolment must not wait for them.
+    pub(super) fn find_open_enrolment(&self) -> Option<Arc<EnrolmentServer>> {
+        self.enrolment.clone().filter(|enrolment| enrolment.is_open())
+    }
+
+    pub(super) fn delete_expired_tokens(&self) -> TaskResult {
+        let Some(enrolment) = self.find_open_enrolment() else { return Ok(Outcome::Postponed(Duration::ZERO)) };
+        let next_expiry = enrolment.store.delete_expired_tokens(clock::unix_seconds())?.unwrap_or(u64::MAX);
+        Ok(Outcome::DueIn(Duration::from_secs(next_expiry.saturating_sub(clock::unix_seconds()))))
+    }
+
+    pub(super) fn record_admins(&self) -> TaskResult {
+        let Some(enrolment) = self.find_open_enrolment() else { return Ok(Outcome::Postponed(Duration::ZERO)) };
+        enrolment.record_admins().map(|()| Outcome::Done)
     }
 }

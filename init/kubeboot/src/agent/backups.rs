@@ -1,6 +1,5 @@
 //! Sends scheduled backups, in a thread of its own, because an upload takes minutes.
 
-use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +9,21 @@ use tracing::info;
 use crate::admin::scheduled_backup::back_up_if_due;
 use crate::api_client::RenewableApiClient;
 use crate::node::ThisNode;
+use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
-use crate::sys::{runtime, supervise, wait};
+use crate::sys::{supervise, wait};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<()> {
+pub(super) fn start_thread(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &Arc<RenewableApiClient>,
+) -> Result<(), HostError> {
     let (root, this_node, api) = (root.clone(), this_node.clone(), api.clone());
-    runtime::spawn_thread("backups", move || {
-        let run = || {
-            wait::sleep(ROUND_INTERVAL);
-            back_up_if_due(&root, &this_node, &api).map(ControlFlow::Continue)
-        };
-        supervise::run_with_restarts(run, |reason| info!("the schedule of backups is not followed: {reason}"));
-    })
+    let run = move || {
+        wait::sleep(ROUND_INTERVAL);
+        back_up_if_due(&root, &this_node, &api).map(ControlFlow::Continue)
+    };
+    supervise::start_job("backups", run, |reason| info!("the schedule of backups is not followed: {reason}"))
 }

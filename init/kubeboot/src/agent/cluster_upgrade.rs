@@ -7,15 +7,13 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-use crate::agent::schedule::AgentTask;
+use crate::agent::schedule::Change;
 use crate::agent::watches;
-use crate::agent::watches::DependentTasks;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::watch::WatchTarget;
 use crate::api_client::{ApiClient, RenewableApiClient};
@@ -25,7 +23,7 @@ use crate::node::{ThisNode, revision};
 use crate::release::releases::list_stored_files;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files, runtime, supervise, wait};
+use crate::sys::{clock, files, supervise, wait};
 use crate::upgrade::cluster::leases::LeaseController;
 use crate::upgrade::cluster::steps::StepHindrance;
 use crate::upgrade::cluster::{distribution, keys, rollout, steps, store};
@@ -60,33 +58,31 @@ pub(super) fn start_threads(
     root: &SystemRoot,
     this_node: &ThisNode,
     api: &Arc<RenewableApiClient>,
-    triggers: SyncSender<DependentTasks>,
-) -> io::Result<()> {
+    triggers: SyncSender<Change>,
+) -> Result<(), HostError> {
     let server_root = root.clone();
-    runtime::spawn_thread("distribution", move || {
-        let serve = || distribution::serve_files(&server_root).map(|never| match never {});
-        supervise::run_with_restarts(serve, |reason| info!("releases can't be passed on to other nodes: {reason}"));
+    let serve = move || distribution::serve_files(&server_root).map(|never| match never {});
+    supervise::start_job("distribution", serve, |reason| {
+        info!("releases can't be passed on to other nodes: {reason}")
     })?;
     let mut participant = Participant::new(root, this_node, api)?;
     participant.triggers = Some(triggers);
-    runtime::spawn_thread("upgrade", move || {
-        let run_round = || {
-            let pause = participant.run_round().inspect_err(|_| participant.follow_lease_elsewhere())?;
-            wait::sleep(pause.fixed);
-            participant.await_change(pause.until_change);
-            Ok(ControlFlow::Continue(()))
-        };
-        supervise::run_with_restarts(run_round, |reason| info!("the cluster's upgrade is not followed: {reason}"));
-    })
+    let run_round = move || {
+        let pause = participant.run_round().inspect_err(|_| participant.follow_lease_elsewhere())?;
+        wait::sleep(pause.fixed);
+        participant.await_change(pause.until_change);
+        Ok(ControlFlow::Continue(()))
+    };
+    supervise::start_job("upgrade", run_round, |reason| info!("the cluster's upgrade is not followed: {reason}"))
 }
 
 struct Participant {
     root: SystemRoot,
     this_node: ThisNode,
     api: Arc<RenewableApiClient>,
-    changes: Receiver<DependentTasks>,
+    changes: Receiver<()>,
     /// Where to tell the agent's loop that the add-ons may have to change.
-    triggers: Option<SyncSender<DependentTasks>>,
+    triggers: Option<SyncSender<Change>>,
     memory: Memory,
 }
 
@@ -117,7 +113,7 @@ struct Pause {
 }
 
 impl Participant {
-    fn new(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<Self> {
+    fn new(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> Result<Self, HostError> {
         let selector = match this_node.is_control_plane() {
             // The ConfigMaps that are no records: this object, and the text of the settings.
             true => format!("labelSelector=!{KIND_LABEL}"),
@@ -128,7 +124,7 @@ impl Participant {
             }
         };
         let (sender, changes) = sync_channel(watches::MAX_QUEUED_CHANGES);
-        watches::watch_targets(api, vec![(WatchTarget::new(CONFIG_MAPS_PATH, selector), &[])], &sender)?;
+        watches::start_watch(api, WatchTarget::new(CONFIG_MAPS_PATH, selector), (), sender)?;
         Ok(Participant {
             root: root.clone(),
             this_node: this_node.clone(),
@@ -276,7 +272,7 @@ impl Participant {
         }
         let settled = state.settings.as_ref().filter(|rollout| rollout.is_rolled_out).map(|rollout| rollout.number);
         if settled.is_some() && std::mem::replace(&mut self.memory.settled_revision, settled) != settled {
-            self.triggers.iter().for_each(|it| _ = it.try_send(&[AgentTask::AddOns, AgentTask::NodeLabels]));
+            self.triggers.iter().for_each(|it| _ = it.try_send(Change::Revision));
         }
         let access = access::build_objects(state);
         if access != self.memory.access {

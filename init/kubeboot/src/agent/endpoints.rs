@@ -1,12 +1,14 @@
 //! Finds the addresses of the API servers: from the API itself, from the mesh, or from a control plane's enrolment
 //! server.
 
+use std::time::Duration;
+
 use model::paths;
 use model::plan::record::ApiEndpoints;
 use protocol::balancer::BalancerView;
 use tracing::{info, warn};
 
-use crate::agent::schedule::AgentTask;
+use crate::agent::schedule::{Change, Outcome, TaskResult};
 use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::api_client::{ApiError, fetch_api_servers};
 use crate::etcd::{self, MembershipReply};
@@ -19,7 +21,7 @@ use crate::sys::{clock, files, systemd};
 const ENDPOINTS_RECEIVED: &str = "a control plane sent the addresses of the API servers";
 
 impl Agent<'_> {
-    pub(super) fn update_endpoints(&mut self) -> Result<(), HostError> {
+    pub(super) fn update_endpoints(&mut self) -> TaskResult {
         let answer = fetch_api_servers(&self.api());
         match &answer {
             Err(ApiError::Unreachable { .. }) => self.look_up_endpoints(),
@@ -28,7 +30,8 @@ impl Agent<'_> {
         // An answer without addresses says nothing about where the API servers are, so the known addresses stay.
         answer?.map_or(Ok(()), |record| self.save_endpoints(&record))?;
         let api = self.api();
-        Ok(self.mesh.as_mut().map_or(Ok(()), |mesh| mesh.seek_nodes(&api))?)
+        self.mesh.as_mut().map_or(Ok(()), |mesh| mesh.seek_nodes(&api))?;
+        Ok(Outcome::Done)
     }
 
     /// Saves the addresses of the API servers. The balancer follows this file.
@@ -97,47 +100,44 @@ impl Agent<'_> {
 
     /// A restored cluster knows neither the Node nor the record of a worker that joined later. Any enrolment brings the
     /// record back, as long as the worker's statement is valid.
-    pub(super) fn restore_record(&mut self) -> Result<(), HostError> {
+    pub(super) fn restore_record(&self, has_asked: &mut bool) -> TaskResult {
         if self.api().get_optional(&format!("/api/v1/nodes/{}", self.this_node.node.name))?.is_some() {
-            self.has_asked_for_record = false;
-        } else if !self.has_asked_for_record {
+            *has_asked = false;
+        } else if !*has_asked {
             match self.ask_control_planes() {
                 MembershipReply::Unavailable(reason) => return Err(HostError::unexpected(reason)),
                 MembershipReply::Rejected(report) => warn!("{}", report.to_line()),
                 MembershipReply::Confirmed(_) => {}
             }
-            self.has_asked_for_record = true;
+            *has_asked = true;
         }
-        Ok(())
+        Ok(Outcome::Done)
     }
 
-    pub(super) fn maintain_mesh(&mut self) {
-        self.serve_admins();
-        // Without another server, the balancer keeps the connection of a watch open, so the watch notices nothing.
-        if self.has_balancer_lost_all_servers() {
-            self.schedule.trigger(&[AgentTask::Endpoints]);
-        }
-        let Some(mesh) = &mut self.mesh else { return };
-        mesh.maintain_membership();
-        if mesh.needs_publishing() {
-            self.schedule.trigger(&[AgentTask::MeshRecords]);
-        }
-    }
-
-    fn has_balancer_lost_all_servers(&self) -> bool {
-        let bytes = files::read_optional(&self.root.path(paths::BALANCER_VIEW)).ok().flatten().unwrap_or_default();
-        serde_json::from_slice::<BalancerView>(&bytes).is_ok_and(|view| view.count_healthy_servers() == 0)
-    }
-
-    /// Does nothing until enrolment is open, because the cluster's objects are not prepared before.
-    pub(super) fn publish_mesh_records(&mut self) -> Result<bool, HostError> {
-        let Some(enrolment) = self.enrolment.as_ref().filter(|enrolment| enrolment.is_open()) else { return Ok(false) };
+    /// Publishes the cluster's API servers, admins and removed nodes in the mesh.
+    pub(super) fn publish_mesh_records(&mut self) -> TaskResult {
+        let Some(enrolment) = self.find_open_enrolment() else { return Ok(Outcome::Postponed(Duration::ZERO)) };
         let servers = fetch_api_servers(&self.api());
         if let Some(mesh) = &mut self.mesh {
             // Removals are published even without the API servers.
             mesh.publish_records(servers.as_ref().ok().and_then(Option::as_ref), &*enrolment.config_maps())?;
         }
         servers?;
-        Ok(true)
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn maintain_mesh(&mut self) {
+        self.serve_admins();
+        self.mesh.iter_mut().for_each(|mesh| mesh.maintain_membership());
+    }
+
+    /// Finds the changes that no watch reports. Without another server, the balancer keeps the connection of a watch
+    /// open, so the watch notices nothing.
+    pub(super) fn find_local_changes(&self) -> Vec<Change> {
+        let bytes = files::read_optional(&self.root.path(paths::BALANCER_VIEW)).ok().flatten().unwrap_or_default();
+        let is_lost =
+            serde_json::from_slice::<BalancerView>(&bytes).is_ok_and(|view| view.count_healthy_servers() == 0);
+        let is_outdated = self.mesh.as_ref().is_some_and(MeshController::needs_publishing);
+        is_lost.then_some(Change::Balancer).into_iter().chain(is_outdated.then_some(Change::Mesh)).collect()
     }
 }

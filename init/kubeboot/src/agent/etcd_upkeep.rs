@@ -1,7 +1,6 @@
 //! Looks after etcd, in a thread of its own: a defragmentation takes long, and a full etcd must get its room back even
 //! if no API server starts on it.
 
-use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use crate::etcd::{EtcdClient, format_client_url, snapshots, update_own_address, 
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, runtime, supervise, wait};
+use crate::sys::{clock, supervise, wait};
 use crate::upgrade::cluster::store::find_lease_holder;
 use crate::upgrade::supervisor_channel::read_release_status;
 
@@ -23,18 +22,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most steps of one round: one for each of seven members, and the alarms.
 const MAX_STEPS: usize = 8;
 
-pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode) -> io::Result<()> {
+pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
     let (root, this_node) = (root.clone(), this_node.clone());
-    runtime::spawn_thread("etcd", move || {
-        let mut pause = ROUND_INTERVAL;
-        let run = || {
-            wait::sleep(std::mem::replace(&mut pause, RETRY_INTERVAL));
-            run_round(&root, &this_node)?;
-            pause = ROUND_INTERVAL;
-            Ok(ControlFlow::Continue(()))
-        };
-        supervise::run_with_restarts(run, |reason| info!("etcd's upkeep has failed, and is repeated: {reason}"));
-    })
+    let mut pause = ROUND_INTERVAL;
+    let run = move || {
+        wait::sleep(std::mem::replace(&mut pause, RETRY_INTERVAL));
+        run_round(&root, &this_node)?;
+        pause = ROUND_INTERVAL;
+        Ok(ControlFlow::Continue(()))
+    };
+    supervise::start_job("etcd", run, |reason| info!("etcd's upkeep has failed, and is repeated: {reason}"))
 }
 
 fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {

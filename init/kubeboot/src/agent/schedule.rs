@@ -1,93 +1,58 @@
-//! The agent's tasks, and when each of them runs. All times are on the monotonic clock.
+//! When each task of the agent's loop runs. All times are on the monotonic clock.
 
 use std::time::Duration;
 
+use tracing::debug;
+
 use crate::agent::{MAX_RETRY_PAUSE, MIN_RETRY_PAUSE};
+use crate::sys::error::HostError;
+use crate::sys::supervise::catch_panic;
 use crate::sys::wait::Backoff;
 
-/// How often a task runs although no watch reported a change, like the resync period of a Kubernetes controller.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// How often certificates are checked. Those with the shortest lifetime are due two days before they expire.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1800);
-/// How often the agent checks what needs no request: the status of the mesh, and the name servers.
-const LOCAL_INTERVAL: Duration = Duration::from_secs(15);
 /// A task's backoff starts again after it has not run for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
-/// A task that the agent repeats.
+/// What may have changed. A watch, a thread or a task reports it, and it starts the tasks that name it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AgentTask {
-    AddOns,
-    /// Starts `AddOns` again once a new founder is Ready.
-    DeferredAddOns,
-    /// Removes the rules that the add-on `policies` has left on this node.
-    PolicyRules,
-    /// Starts `AddOns` if the cluster got or lost its second node, on which CoreDNS has a replica.
-    NodeCount,
-    /// Moves a replica of CoreDNS if all run on one node.
-    DnsReplicas,
-    /// Replaces this node's CoreDNS if the machine has got other name servers.
-    NameServers,
-    /// Restores the admission policies that limit what nodes may do, if somebody changed them.
+pub enum Change {
+    ApiServers,
     AdmissionPolicies,
-    Enrolment,
-    NodeLabels,
-    /// Applies the objects of the setting `manifests`, once.
-    Manifests,
-    /// Records the admins of this machine's settings in the cluster.
-    Admins,
-    /// Keeps removed machines locked out, even if somebody changes the objects that reject them.
-    RemovedNodes,
-    ExpiredTokens,
-    Renewals,
-    /// Lets a worker whose Node is missing ask to be recorded again, as it must after a restore.
-    Record,
-    /// Updates the addresses of the API servers. A worker's balancer uses them, and so does a control plane that
-    /// returns and needs another one to ask.
-    Endpoints,
-    /// Tells the mesh where to look for members, and gets a missing mesh key.
+    AdminsOrRemovals,
+    Tokens,
+    ControlPlanes,
+    NodeCount,
+    /// The revision of the cluster's settings that is rolled out.
+    Revision,
+    /// The wall clock was set.
+    Clock,
+    /// Other add-ons are due than were last applied.
+    AddOns,
+    /// The balancer has no API server left.
+    Balancer,
+    /// The mesh lacks records that this node publishes.
     Mesh,
-    /// Publishes the cluster's API servers, admins and removed nodes in the mesh.
-    MeshRecords,
 }
 
-/// The tasks of a control plane, in the order of their first run. Permissions and add-ons come first because others
-/// wait for them. The admission policies are in force before the first machine is admitted.
-const CONTROL_PLANE_TASKS: &[(AgentTask, Duration)] = &[
-    (AgentTask::AddOns, RESYNC_INTERVAL),
-    (AgentTask::AdmissionPolicies, RESYNC_INTERVAL),
-    (AgentTask::Enrolment, RESYNC_INTERVAL),
-    (AgentTask::Admins, RESYNC_INTERVAL),
-    (AgentTask::NodeLabels, RESYNC_INTERVAL),
-    (AgentTask::RemovedNodes, RESYNC_INTERVAL),
-    (AgentTask::ExpiredTokens, RESYNC_INTERVAL),
-    (AgentTask::Renewals, RENEWAL_INTERVAL),
-    (AgentTask::Endpoints, RESYNC_INTERVAL),
-    (AgentTask::MeshRecords, RESYNC_INTERVAL),
-    (AgentTask::Mesh, LOCAL_INTERVAL),
-    (AgentTask::NodeCount, RESYNC_INTERVAL),
-    (AgentTask::DnsReplicas, RESYNC_INTERVAL),
-    (AgentTask::NameServers, LOCAL_INTERVAL),
-    (AgentTask::Manifests, RESYNC_INTERVAL),
-    (AgentTask::DeferredAddOns, LOCAL_INTERVAL),
-    (AgentTask::PolicyRules, RESYNC_INTERVAL),
-];
-/// The tasks of a worker. They change no objects of the cluster but its own pods.
-const WORKER_TASKS: &[(AgentTask, Duration)] = &[
-    (AgentTask::Endpoints, RESYNC_INTERVAL),
-    (AgentTask::Record, RESYNC_INTERVAL),
-    (AgentTask::Renewals, RENEWAL_INTERVAL),
-    (AgentTask::Mesh, LOCAL_INTERVAL),
-    (AgentTask::NameServers, LOCAL_INTERVAL),
-    (AgentTask::PolicyRules, RESYNC_INTERVAL),
-];
-/// The tasks that run after the wall clock was set.
-pub const CLOCK_DEPENDENT_TASKS: &[AgentTask] =
-    &[AgentTask::Renewals, AgentTask::ExpiredTokens, AgentTask::RemovedNodes, AgentTask::MeshRecords];
+/// How a task has ended, if not with an error.
+#[derive(Debug)]
+pub enum Outcome {
+    Done,
+    /// It has found changes that other tasks follow.
+    Found(Vec<Change>),
+    /// It is due again after this time, or after its interval if that is shorter.
+    DueIn(Duration),
+    /// It is not possible yet, and is tried again after this pause, which does not grow.
+    Postponed(Duration),
+}
 
-struct ScheduledTask {
-    task: AgentTask,
+pub type TaskResult = Result<Outcome, HostError>;
+
+/// Work that is repeated after its interval, after each of its triggers, and after an error or a panic.
+pub struct Task<Work> {
+    pub name: &'static str,
     interval: Duration,
+    pub triggers: &'static [Change],
+    work: Work,
     /// Slows down a task that fails or is triggered again and again: while many machines join, or while somebody undoes
     /// its work.
     backoff: Backoff,
@@ -97,70 +62,75 @@ struct ScheduledTask {
     next_run: Duration,
 }
 
-/// The tasks of one node. Its methods ignore tasks that this node does not have.
-pub struct Schedule(Vec<ScheduledTask>);
-
-impl Schedule {
-    /// Returns a schedule in which every task is due.
-    pub fn new(is_control_plane: bool) -> Self {
-        let tasks = if is_control_plane { CONTROL_PLANE_TASKS } else { WORKER_TASKS };
-        let schedule = |&(task, interval): &(AgentTask, Duration)| ScheduledTask {
-            task,
-            interval,
-            backoff: Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE),
-            not_before: Duration::ZERO,
-            has_failed: false,
-            next_run: Duration::ZERO,
-        };
-        Schedule(tasks.iter().map(schedule).collect())
+impl<Work> Task<Work> {
+    /// Creates a task that is due.
+    pub fn new(name: &'static str, interval: Duration, triggers: &'static [Change], work: Work) -> Self {
+        let (backoff, zero) = (Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE), Duration::ZERO);
+        Task { name, interval, triggers, work, backoff, not_before: zero, has_failed: false, next_run: zero }
     }
 
-    /// Returns the tasks to run now, and schedules each of them again after its interval.
-    pub fn take_due_tasks(&mut self, now: Duration) -> Vec<AgentTask> {
-        let mut due = Vec::new();
-        for entry in self.0.iter_mut().filter(|entry| entry.next_run <= now) {
-            if now >= entry.not_before + QUIET_PERIOD {
-                entry.backoff.reset();
+    pub fn starting_at(self, next_run: Duration) -> Self {
+        Task { next_run, ..self }
+    }
+
+    /// Reschedules the task to `time` if that is earlier, as far as its backoff allows.
+    fn schedule_earlier(&mut self, time: Duration) {
+        self.next_run = self.next_run.min(time.max(self.not_before));
+    }
+}
+
+/// The tasks of one node, in the order in which they run.
+pub struct Schedule<Work>(pub Vec<Task<Work>>);
+
+impl<Work> Schedule<Work> {
+    /// Passes the work of every due task to `run`. Returns the error of the first failing task, if it was among them:
+    /// the same task speaks for all, or the errors of several would alternate on the console.
+    pub fn run_due_tasks(
+        &mut self,
+        clock: impl Fn() -> Duration,
+        mut run: impl FnMut(&mut Work) -> TaskResult,
+    ) -> Result<(), HostError> {
+        let (now, mut changes, mut first_error, mut is_any_failing) = (clock(), Vec::new(), None, false);
+        for task in &mut self.0 {
+            if task.next_run <= now {
+                if now >= task.not_before + QUIET_PERIOD {
+                    task.backoff.reset();
+                }
+                (task.not_before, task.next_run) = (now + task.backoff.next_pause(), now + task.interval);
+                let (start, result) = (clock(), catch_panic(|| run(&mut task.work)));
+                debug!(task = task.name, ?result, seconds = (clock() - start).as_secs_f64(), "ran a task");
+                task.has_failed = result.is_err();
+                match result {
+                    Ok(Outcome::Done) => {}
+                    Ok(Outcome::Found(found)) => changes.extend(found),
+                    Ok(Outcome::DueIn(time)) => task.schedule_earlier(clock().saturating_add(time)),
+                    Ok(Outcome::Postponed(pause)) => task.next_run = clock() + pause,
+                    Err(error) => {
+                        task.schedule_earlier(now);
+                        first_error = first_error.or((!is_any_failing).then_some(error));
+                    }
+                }
             }
-            entry.not_before = now + entry.backoff.next_pause();
-            entry.next_run = now + entry.interval;
-            entry.has_failed = false;
-            due.push(entry.task);
+            is_any_failing |= task.has_failed;
         }
-        due
+        changes.into_iter().for_each(|change| self.trigger(change));
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Returns when the next task is due.
     pub fn next_run(&self) -> Duration {
-        self.0.iter().map(|entry| entry.next_run).min().unwrap_or_default()
-    }
-
-    pub fn set_next_run(&mut self, task: AgentTask, time: Duration) {
-        self.0.iter_mut().filter(|entry| entry.task == task).for_each(|entry| entry.next_run = time);
-    }
-
-    /// Reschedules a task to `time` if that is earlier, as far as its backoff allows.
-    pub fn schedule_earlier(&mut self, task: AgentTask, time: Duration) {
-        if let Some(entry) = self.0.iter_mut().find(|entry| entry.task == task) {
-            entry.next_run = entry.next_run.min(time.max(entry.not_before));
-        }
-    }
-
-    /// Schedules a retry after the task's backoff. Returns whether no task before it in the list is failing.
-    pub fn record_failure(&mut self, task: AgentTask) -> bool {
-        self.0.iter_mut().filter(|entry| entry.task == task).for_each(|entry| entry.has_failed = true);
-        self.trigger(&[task]);
-        self.0.iter().find(|entry| entry.has_failed).is_some_and(|entry| entry.task == task)
+        self.0.iter().map(|task| task.next_run).min().unwrap_or_default()
     }
 
     /// Returns whether the last run of any task failed.
     pub fn has_failures(&self) -> bool {
-        self.0.iter().any(|entry| entry.has_failed)
+        self.0.iter().any(|task| task.has_failed)
     }
 
-    /// Lets the tasks run as soon as possible.
-    pub fn trigger(&mut self, tasks: &[AgentTask]) {
-        tasks.iter().for_each(|task| self.schedule_earlier(*task, Duration::ZERO));
+    /// Lets the tasks that follow `change` run as soon as possible.
+    pub fn trigger(&mut self, change: Change) {
+        let triggered = self.0.iter_mut().filter(|task| task.triggers.contains(&change));
+        triggered.for_each(|task| task.schedule_earlier(Duration::ZERO));
     }
 }
 
@@ -169,56 +139,94 @@ mod tests {
     use crate::agent::schedule::*;
 
     const START: Duration = Duration::from_secs(100);
+    const INTERVAL: Duration = Duration::from_secs(300);
+    /// Longer than the first backoff with its jitter.
+    const SOON: Duration = Duration::from_secs(101);
+
+    fn build_schedule() -> Schedule<char> {
+        Schedule(vec![Task::new("a", INTERVAL, &[Change::Tokens], 'a'), Task::new("b", INTERVAL, &[], 'b')])
+    }
+
+    /// Returns the tasks that ran, and the error that is shown.
+    fn run(schedule: &mut Schedule<char>, now: Duration, work: impl Fn(char) -> TaskResult) -> (String, String) {
+        let mut ran = String::new();
+        let record = |name: &mut char| {
+            ran.push(*name);
+            work(*name)
+        };
+        let error = schedule.run_due_tasks(|| now, record).err();
+        (ran, error.map(|error| error.to_string()).unwrap_or_default())
+    }
+
+    fn succeed(_: char) -> TaskResult {
+        Ok(Outcome::Done)
+    }
+
+    fn fail(name: char) -> TaskResult {
+        Err(HostError::unexpected(format!("{name} fails")))
+    }
 
     #[test]
-    fn worker_has_only_tasks_about_itself() {
-        let mut schedule = Schedule::new(false);
-        schedule.trigger(CLOCK_DEPENDENT_TASKS);
-        assert_eq!(
-            schedule.take_due_tasks(START),
-            [
-                AgentTask::Endpoints,
-                AgentTask::Record,
-                AgentTask::Renewals,
-                AgentTask::Mesh,
-                AgentTask::NameServers,
-                AgentTask::PolicyRules
-            ]
-        );
+    fn panicking_task_runs_again_and_the_others_go_on() {
+        let mut schedule = build_schedule();
+        let panic_in_a = |name| if name == 'a' { panic!("a panic on purpose") } else { succeed(name) };
+        assert_eq!(run(&mut schedule, START, panic_in_a), ("ab".into(), "a bug in kubeboot".into()));
+        assert!(schedule.has_failures());
+        assert_eq!(run(&mut schedule, SOON, succeed), ("a".into(), String::new()));
+        assert!(!schedule.has_failures());
+    }
+
+    #[test]
+    fn first_failing_task_speaks_for_all() {
+        let mut schedule = build_schedule();
+        assert_eq!(run(&mut schedule, START, fail).1, "a fails");
+        schedule.0[0].next_run = START + INTERVAL;
+        assert_eq!(run(&mut schedule, SOON, fail), ("b".into(), String::new()));
     }
 
     #[test]
     fn burst_of_changes_runs_a_task_once() {
-        let mut schedule = Schedule::new(true);
-        schedule.take_due_tasks(START);
-        (0..100).for_each(|_| schedule.trigger(&[AgentTask::ExpiredTokens]));
-        assert_eq!(schedule.take_due_tasks(START), []);
-        assert_eq!(schedule.take_due_tasks(START + 2 * MIN_RETRY_PAUSE), [AgentTask::ExpiredTokens]);
-        assert_eq!(schedule.next_run(), START + LOCAL_INTERVAL);
+        let mut schedule = build_schedule();
+        run(&mut schedule, START, succeed);
+        (0..100).for_each(|_| schedule.trigger(Change::Tokens));
+        assert_eq!(run(&mut schedule, START, succeed).0, "");
+        assert_eq!(run(&mut schedule, START + 2 * MIN_RETRY_PAUSE, succeed).0, "a");
+        assert_eq!(schedule.next_run(), START + INTERVAL);
+    }
+
+    #[test]
+    fn change_that_a_task_finds_starts_another_task() {
+        let mut schedule = build_schedule();
+        run(&mut schedule, START, |name| Ok(Outcome::Found(Vec::from_iter((name == 'b').then_some(Change::Tokens)))));
+        assert_eq!(run(&mut schedule, SOON, succeed).0, "a");
     }
 
     #[test]
     fn changes_do_not_shorten_the_backoff_of_a_failing_task() {
-        let (mut schedule, mut runs) = (Schedule::new(false), 0);
+        let (mut schedule, mut runs) = (build_schedule(), 0);
         for tenths in 0..600 {
-            if schedule.take_due_tasks(START + Duration::from_millis(100 * tenths)).contains(&AgentTask::Endpoints) {
-                runs += 1;
-                schedule.record_failure(AgentTask::Endpoints);
-            }
-            schedule.trigger(&[AgentTask::Endpoints]);
+            runs += run(&mut schedule, START + Duration::from_millis(100 * tenths), fail).0.matches('a').count();
+            schedule.trigger(Change::Tokens);
         }
         assert!(schedule.has_failures() && (8..=10).contains(&runs), "{runs} runs in a minute");
-        let later = START + RESYNC_INTERVAL;
-        schedule.take_due_tasks(later);
-        schedule.trigger(&[AgentTask::Endpoints]);
+        let later = START + INTERVAL;
+        run(&mut schedule, later, succeed);
+        schedule.trigger(Change::Tokens);
         assert!(!schedule.has_failures() && schedule.next_run() < later + 2 * MIN_RETRY_PAUSE);
     }
 
     #[test]
+    fn postponed_task_has_no_backoff() {
+        let (mut schedule, pause) = (build_schedule(), Duration::from_secs(1));
+        for round in 0..20 {
+            assert_eq!(run(&mut schedule, START + round * pause, |_| Ok(Outcome::Postponed(pause))).0, "ab");
+        }
+    }
+
+    #[test]
     fn distant_deadline_does_not_delay_the_resync() {
-        let mut schedule = Schedule::new(true);
-        schedule.take_due_tasks(START);
-        schedule.schedule_earlier(AgentTask::ExpiredTokens, Duration::MAX);
-        assert!(schedule.take_due_tasks(START + RESYNC_INTERVAL).contains(&AgentTask::ExpiredTokens));
+        let mut schedule = build_schedule();
+        run(&mut schedule, START, |_| Ok(Outcome::DueIn(Duration::MAX)));
+        assert_eq!(schedule.next_run(), START + INTERVAL);
     }
 }

@@ -1,6 +1,7 @@
 //! Keeps the node's name, address, health and fingerprint at the top of its screen.
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,12 +9,14 @@ use model::health::parse_node;
 use model::token::compute_fingerprint;
 use model::welcome::screen::{ScreenHeader, find_node_problem};
 use protocol::admin::known_clusters::format_fingerprint;
+use tracing::info;
 
 use crate::api_client::RenewableApiClient;
 use crate::cluster::health_checks::read_boot_id;
 use crate::node::ThisNode;
+use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
-use crate::sys::{terminals, wait};
+use crate::sys::{supervise, terminals, wait};
 
 /// The first pause between two requests for the Node, which changes soon after a boot.
 const MIN_PAUSE: Duration = Duration::from_secs(5);
@@ -21,32 +24,35 @@ const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Starts the thread that draws for as long as the agent runs. Without a screen, it asks the API server nothing.
-pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode, api: &Arc<RenewableApiClient>) -> io::Result<()> {
+pub(super) fn start_thread(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &Arc<RenewableApiClient>,
+) -> Result<(), HostError> {
     let (root, api, node) = (root.clone(), Arc::clone(api), this_node.node.clone());
     let fingerprint = format_fingerprint(&compute_fingerprint(&this_node.cluster.identity_public_key()));
     let (release, boot_id) = (this_node.release.version.clone(), read_boot_id(&root));
     // With this version, the API server answers from its cache.
     let path = format!("/api/v1/nodes/{}?resourceVersion=0", node.name);
+    let mut backoff = wait::Backoff::new(MIN_PAUSE, MAX_PAUSE);
     let draw = move || {
-        let mut backoff = wait::Backoff::new(MIN_PAUSE, MAX_PAUSE);
-        loop {
-            if let Some(mut screen) = terminals::open_screen(&root) {
-                let problem = match api.api().get_optional(&path) {
-                    Ok(object) => find_node_problem(object.as_ref().map(parse_node).as_ref(), &boot_id),
-                    Err(error) => Some(format!("waiting for an API server ({error})")),
-                };
-                let header = ScreenHeader {
-                    node: &node.name,
-                    address: node.address,
-                    release: &release,
-                    fingerprint: &fingerprint,
-                    problem: problem.as_deref(),
-                };
-                // Somebody may have stopped the terminal with Scroll Lock. The next round tries again.
-                let _ = screen.write_all(header.render().as_bytes());
-            }
-            backoff.pause();
+        if let Some(mut screen) = terminals::open_screen(&root) {
+            let problem = match api.api().get_optional(&path) {
+                Ok(object) => find_node_problem(object.as_ref().map(parse_node).as_ref(), &boot_id),
+                Err(error) => Some(format!("waiting for an API server ({error})")),
+            };
+            let header = ScreenHeader {
+                node: &node.name,
+                address: node.address,
+                release: &release,
+                fingerprint: &fingerprint,
+                problem: problem.as_deref(),
+            };
+            // Somebody may have stopped the terminal with Scroll Lock. The next round tries again.
+            let _ = screen.write_all(header.render().as_bytes());
         }
+        backoff.pause();
+        Ok(ControlFlow::Continue(()))
     };
-    std::thread::Builder::new().name("screen".to_owned()).spawn(draw).map(drop)
+    supervise::start_job("screen", draw, |reason| info!("the screen is drawn again: {reason}"))
 }

@@ -1,6 +1,5 @@
-//! Which changes in the cluster start which tasks of the agent.
+//! Watches the objects of the cluster whose changes start the agent's tasks.
 
-use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -12,11 +11,12 @@ use protocol::admin::objects::ADMIN_KIND;
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::info;
 
-use crate::agent::schedule::AgentTask;
+use crate::agent::schedule::Change;
 use crate::api_client::RenewableApiClient;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::watch::WatchTarget;
-use crate::sys::{runtime, supervise, wait};
+use crate::sys::error::HostError;
+use crate::sys::{supervise, wait};
 
 /// Watches stop reading events while this many wait for the agent.
 pub const MAX_QUEUED_CHANGES: usize = 256;
@@ -24,61 +24,38 @@ pub const MAX_QUEUED_CHANGES: usize = 256;
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 const NODES_PATH: &str = "/api/v1/nodes";
 
-/// The tasks that depend on the objects of one watch.
-pub type DependentTasks = &'static [AgentTask];
-
-fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, DependentTasks)> {
-    use AgentTask::*;
+pub fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, Change)> {
     if !is_control_plane {
-        return vec![(WatchTarget::api_servers(), &[Endpoints, Record])];
+        return vec![(WatchTarget::api_servers(), Change::ApiServers)];
     }
     let records = |kinds: &[&str]| {
         WatchTarget::new(CONFIG_MAPS_PATH, format!("labelSelector={KIND_LABEL} in ({})", kinds.join(",")))
     };
     vec![
-        (WatchTarget::api_servers(), &[Endpoints, MeshRecords]),
-        (WatchTarget::new(POLICIES_PATH, ""), &[AdmissionPolicies, RemovedNodes]),
-        (WatchTarget::new(BINDINGS_PATH, ""), &[AdmissionPolicies, RemovedNodes]),
-        (records(&[ADMIN_KIND, REMOVAL_KIND]), &[Enrolment, RemovedNodes, MeshRecords]),
-        (records(&[TOKEN_KIND]), &[ExpiredTokens]),
-        (WatchTarget::new(NODES_PATH, format!("labelSelector={CONTROL_PLANE_LABEL}")), &[Enrolment, NodeLabels]),
-        (WatchTarget { ignores_updates: true, ..WatchTarget::new(NODES_PATH, "") }, &[NodeCount]),
+        (WatchTarget::api_servers(), Change::ApiServers),
+        (WatchTarget::new(POLICIES_PATH, ""), Change::AdmissionPolicies),
+        (WatchTarget::new(BINDINGS_PATH, ""), Change::AdmissionPolicies),
+        (records(&[ADMIN_KIND, REMOVAL_KIND]), Change::AdminsOrRemovals),
+        (records(&[TOKEN_KIND]), Change::Tokens),
+        (WatchTarget::new(NODES_PATH, format!("labelSelector={CONTROL_PLANE_LABEL}")), Change::ControlPlanes),
+        (WatchTarget { ignores_updates: true, ..WatchTarget::new(NODES_PATH, "") }, Change::NodeCount),
     ]
 }
 
-/// Starts a thread for each watch of this node. They name the tasks to run to `sender`.
-pub fn start_watches(
+/// Starts a thread that sends `change` whenever the objects of `target` may have changed.
+pub fn start_watch<T: Copy + Send + 'static>(
     api: &Arc<RenewableApiClient>,
-    is_control_plane: bool,
-    sender: &SyncSender<DependentTasks>,
-) -> io::Result<()> {
-    watch_targets(api, list_watches(is_control_plane), sender)
-}
-
-pub fn watch_targets(
-    api: &Arc<RenewableApiClient>,
-    targets: Vec<(WatchTarget, DependentTasks)>,
-    sender: &SyncSender<DependentTasks>,
-) -> io::Result<()> {
-    for (target, tasks) in targets {
-        let (api, sender) = (api.clone(), sender.clone());
-        runtime::spawn_thread("watch", move || keep_watching(&api, &target, tasks, &sender))?;
-    }
-    Ok(())
-}
-
-fn keep_watching(
-    api: &RenewableApiClient,
-    target: &WatchTarget,
-    tasks: DependentTasks,
-    changes: &SyncSender<DependentTasks>,
-) {
-    let report_change = || changes.send(tasks).map_or(ControlFlow::Break(()), ControlFlow::Continue);
-    let watch = || {
+    target: WatchTarget,
+    change: T,
+    sender: SyncSender<T>,
+) -> Result<(), HostError> {
+    let (api, path) = (api.clone(), target.path.to_owned());
+    let watch = move || {
+        let report_change = || sender.send(change).map_or(ControlFlow::Break(()), ControlFlow::Continue);
         // A failed watch may miss changes, so its tasks run after each attempt. They also report an outage of the API.
-        let flow = api.api().watch(target, report_change).inspect_err(|_| _ = report_change())?;
+        let flow = api.api().watch(&target, report_change).inspect_err(|_| _ = report_change())?;
         wait::sleep(RESTART_PAUSE);
         Ok(flow)
     };
-    supervise::run_with_restarts(watch, |reason| info!(path = target.path, "a watch starts again: {reason}"));
+    supervise::start_job("watch", watch, move |reason| info!(path, "a watch starts again: {reason}"))
 }

@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use crate::discovery::{Datagram, DatagramSockets, DiscoveryClient, DiscoveryNetwork};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
-use crate::sys::runtime::{build_runtime, sleep_until, spawn_thread};
+use crate::sys::runtime::{build_runtime, sleep_until};
 use crate::sys::{clock, random, supervise, systemd};
 
 /// How long the service waits for answers to its own query.
@@ -91,16 +91,13 @@ pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, Ho
         next_query: Duration::ZERO,
         on_event: Box::new(on_event),
     };
-    let spawned = spawn_thread("discovery", move || {
-        let run = || {
-            service.run(&DiscoveryNetwork::from_address(address)?, clock::monotonic() + SOCKET_LIFETIME)?;
-            Ok(ControlFlow::Continue(()))
-        };
-        supervise::run_with_restarts(run, |reason| {
-            warn!("this control plane can't be found on the local network: {reason}");
-        });
-    });
-    spawned.context("start a thread for discovery")?;
+    let run = move || {
+        service.run(&DiscoveryNetwork::from_address(address)?, clock::monotonic() + SOCKET_LIFETIME)?;
+        Ok(ControlFlow::Continue(()))
+    };
+    supervise::start_job("discovery", run, |reason| {
+        warn!("this control plane can't be found on the local network: {reason}");
+    })?;
     Ok(warning)
 }
 

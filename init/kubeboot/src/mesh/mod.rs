@@ -33,7 +33,7 @@ use crate::mesh::driver::{DriverExit, MeshDriver};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::runtime::{build_runtime, spawn_thread};
+use crate::sys::runtime::build_runtime;
 use crate::sys::{clock, supervise};
 
 /// Maximum number of queued commands. Further ones are dropped; the agent sends them again in its next round.
@@ -190,17 +190,12 @@ pub fn start_mesh(config: DriverConfig) -> Result<MeshHandle, HostError> {
     let shared = Arc::new(SharedState { status, ..SharedState::default() });
     let (commands, mut received_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let thread_state = shared.clone();
-    spawn_thread("mesh", move || supervise_driver(&config, &mut received_commands, &thread_state))
-        .context("start a thread for the mesh")?;
-    Ok(MeshHandle { commands, shared })
-}
-
-/// Runs the driver, and restarts it after errors and panics.
-fn supervise_driver(config: &DriverConfig, commands: &mut mpsc::Receiver<MeshCommand>, shared: &Arc<SharedState>) {
-    let run_driver = || {
+    let run_driver = move || {
         // Dropping the runtime closes all streams of this run.
         let runtime = build_runtime().context("watch the mesh's sockets")?;
-        match runtime.block_on(async { MeshDriver::start(config, shared.clone()).await?.run(commands).await })? {
+        match runtime.block_on(async {
+            MeshDriver::start(&config, thread_state.clone()).await?.run(&mut received_commands).await
+        })? {
             DriverExit::HandleDropped => Ok(ControlFlow::Break(())),
             DriverExit::NewerKeyOnDisk => {
                 info!("mesh: restarting with the newer mesh key from enrolment");
@@ -208,7 +203,6 @@ fn supervise_driver(config: &DriverConfig, commands: &mut mpsc::Receiver<MeshCom
             }
         }
     };
-    supervise::run_with_restarts(run_driver, |reason| {
-        info!("mesh: restarting after an error: {reason}");
-    });
+    supervise::start_job("mesh", run_driver, |reason| info!("mesh: restarting after an error: {reason}"))?;
+    Ok(MeshHandle { commands, shared })
 }

@@ -23,23 +23,19 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONNECTIONS: usize = 16;
 const MAX_REQUEST_LENGTH: usize = 8192;
 
-pub fn start_threads() -> io::Result<()> {
+pub fn start_threads() -> Result<(), HostError> {
     let latest = Arc::new(Mutex::new(String::new()));
     let written = Arc::clone(&latest);
-    runtime::spawn_thread("status", move || {
-        let refresh = || {
-            let program = format!("{}/bin/kubeboot", paths::RELEASE_MOUNT);
-            let text = process::capture_output(&program, &["status", "--metrics"], STATUS_TIMEOUT)?.stdout;
-            *written.lock().unwrap_or_else(PoisonError::into_inner) = text;
-            wait::sleep(REFRESH_INTERVAL);
-            Ok(ControlFlow::Continue(()))
-        };
-        supervise::run_with_restarts(refresh, |reason| info!("the metrics are not renewed: {reason}"));
-    })?;
-    runtime::spawn_thread("metrics", move || {
-        let serve = || runtime::build_runtime()?.block_on(serve_metrics(&latest));
-        supervise::run_with_restarts(serve, |reason| info!("port {} serves no metrics: {reason}", ports::METRICS));
-    })
+    let refresh = move || {
+        let program = format!("{}/bin/kubeboot", paths::RELEASE_MOUNT);
+        let text = process::capture_output(&program, &["status", "--metrics"], STATUS_TIMEOUT)?.stdout;
+        *written.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        wait::sleep(REFRESH_INTERVAL);
+        Ok(ControlFlow::Continue(()))
+    };
+    supervise::start_job("status", refresh, |reason| info!("the metrics are not renewed: {reason}"))?;
+    let serve = move || runtime::build_runtime()?.block_on(serve_metrics(&latest));
+    supervise::start_job("metrics", serve, |reason| info!("port {} serves no metrics: {reason}", ports::METRICS))
 }
 
 async fn serve_metrics(latest: &Mutex<String>) -> Result<ControlFlow<()>, HostError> {

@@ -14,8 +14,8 @@ pub mod worker;
 pub(crate) mod tests;
 
 use std::collections::{BTreeMap, HashMap};
-use std::io;
 use std::net::{IpAddr, Shutdown, TcpListener};
+use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -45,9 +45,9 @@ use crate::admin::service::{AdminService, Caller};
 use crate::admin::session;
 use crate::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
 use crate::enrolment::tls;
-use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
-use crate::sys::runtime::{build_runtime, run_blocking, spawn_thread};
+use crate::sys::runtime::{build_runtime, run_blocking};
+use crate::sys::{clock, supervise};
 
 /// Limits the connections that wait in the kernel to be accepted.
 const LISTEN_BACKLOG: i32 = 1024;
@@ -116,14 +116,18 @@ pub fn start_server(
         log_deduplicators: Default::default(),
     };
     let state = Arc::new(ServerState { backend, tls_config, timeouts, connections: Mutex::new(connections) });
-    spawn_server(listener, state).context("can't start a thread for enrolment")
+    spawn_server(listener, state).context("can't serve enrolment")
 }
 
-fn spawn_server(listener: TcpListener, state: Arc<ServerState>) -> io::Result<()> {
+fn spawn_server(listener: TcpListener, state: Arc<ServerState>) -> Result<(), HostError> {
     let runtime = build_runtime()?;
     listener.set_nonblocking(true)?;
     let listener = runtime.block_on(async { tokio::net::TcpListener::from_std(listener) })?;
-    spawn_thread("enrolment", move || LocalSet::new().block_on(&runtime, accept_connections(&listener, &state)))
+    let serve = move || {
+        LocalSet::new().block_on(&runtime, accept_connections(&listener, &state));
+        Ok(ControlFlow::Continue(()))
+    };
+    supervise::start_job("enrolment", serve, |reason| info!("enrolment starts again: {reason}"))
 }
 
 async fn accept_connections(listener: &tokio::net::TcpListener, state: &Arc<ServerState>) {
