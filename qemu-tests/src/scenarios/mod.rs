@@ -169,7 +169,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
         &[
             "qemu-tests/src/scenarios/reset",
             "init/kubeboot/src/boot/reset",
-            "init/kubeboot/src/admin/reset",
+            "init/kubeboot/src/admin/server/reset",
             "init/kubeboot/src/cli/reset",
         ],
     ),

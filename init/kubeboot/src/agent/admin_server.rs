@@ -7,7 +7,7 @@ use std::time::Duration;
 use protocol::enrolment::PORT;
 use tracing::{info, warn};
 
-use crate::admin::output::Programs;
+use crate::admin::server::programs::Programs;
 use crate::agent::Agent;
 use crate::agent::schedule::{Outcome, TaskResult};
 use crate::boot::health;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tracing::info;
 
-use crate::admin::scheduled_backup::back_up_if_due;
+use crate::admin::server::scheduled_backup::back_up_if_due;
 use crate::api_client::RenewableApiClient;
 use crate::node::ThisNode;
 use crate::sys::error::HostError;

@@ -10,7 +10,8 @@ use protocol::admin::objects::AdminListEntry;
 use protocol::admin::{AbortError, AdminRequest};
 use serde_json::json;
 
-use crate::admin::output::{AnswerSink, AnswerWriter};
+use crate::admin::client::output::AnswerWriter;
+use crate::admin::sink::AnswerSink;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};

@@ -6,7 +6,7 @@ use model::exit::Exit;
 use protocol::admin::AdminRequest;
 use serde_json::{Value, json};
 
-use crate::admin::output::{LineSink, SanitizedSink};
+use crate::admin::client::output::{LineSink, SanitizedSink};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, output};
 

@@ -10,7 +10,7 @@ use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
 use protocol::admin::request::MAX_DRAIN_TIMEOUT;
 use serde_json::Value;
 
-use crate::admin::output::LineSink;
+use crate::admin::client::output::LineSink;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};

@@ -10,7 +10,7 @@ use model::paths;
 use protocol::admin::maintenance::{MaintenanceRequest, ResetAction, ResetTarget};
 use serde_json::{Value, json};
 
-use crate::admin::reset::apply_reset_action;
+use crate::admin::server::reset::apply_reset_action;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_text};

@@ -11,7 +11,7 @@ use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::admin::output::AnswerSink;
+use crate::admin::sink::AnswerSink;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, finish_command, parse_seconds_argument, print_json, print_result, print_text};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use model::exit::Exit;
 use protocol::admin::AdminRequest;
 
-use crate::admin::output::AnswerWriter;
+use crate::admin::client::output::AnswerWriter;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_text};

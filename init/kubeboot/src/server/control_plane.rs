@@ -22,8 +22,8 @@ use protocol::enrolment::transcript::Exporter;
 use protocol::enrolment::{PORT, ServerKeys};
 use tracing::{info, warn};
 
-use crate::admin::control_plane::ControlPlaneAdmin;
-use crate::admin::service::AdminService;
+use crate::admin::server::control_plane::ControlPlaneAdmin;
+use crate::admin::server::service::AdminService;
 use crate::api_client::RenewableApiClient;
 use crate::api_client::config_maps::{CONFIG_MAPS_PATH, ConfigMapApi};
 use crate::enrolment::channel::ChannelTimeouts;

@@ -41,8 +41,8 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet, LocalSet};
 use tracing::{debug, info};
 
-use crate::admin::service::{AdminService, Caller};
-use crate::admin::session;
+use crate::admin::server::service::{AdminService, Caller};
+use crate::admin::server::session;
 use crate::enrolment::channel::{AsyncChannel, ChannelError, ChannelTimeouts};
 use crate::enrolment::tls;
 use crate::sys::error::{Context, HostError};

@@ -17,9 +17,9 @@ use protocol::enrolment::server::{CertificateOrder, ServerContext, ServerRole, T
 use protocol::enrolment::transcript::Exporter;
 use protocol::enrolment::{PORT, ServerKeys};
 
-use crate::admin::output::Programs;
-use crate::admin::service::AdminService;
-use crate::admin::worker::{AdminLookup, WorkerAdmin};
+use crate::admin::server::programs::Programs;
+use crate::admin::server::service::AdminService;
+use crate::admin::server::worker::{AdminLookup, WorkerAdmin};
 use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::mesh::{MeshStatusReader, disk};

@@ -187,7 +187,7 @@ pub fn backup_has_all_that_a_new_founder_needs(sample: &Path) {
 pub fn known_cluster_is_found_by_its_host(sample: &Path) {
     let (_folder, root) = unpack(&sample.with_file_name("founder.tar.gz"));
     let cluster = ThisNode::load(&root).unwrap().cluster;
-    let mut known = kubeboot::admin::known_clusters::load_clusters(sample).unwrap();
+    let mut known = kubeboot::admin::client::known_clusters::load_clusters(sample).unwrap();
     let is_new = known.insert("192.0.2.10:7440", &cluster.id, compute_fingerprint(&cluster.identity_public_key()));
     assert!(!is_new && known.text().lines().last() == read_text(sample).lines().last());
 }

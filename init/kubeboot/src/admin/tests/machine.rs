@@ -7,7 +7,7 @@ use protocol::admin::frame::Frame;
 use protocol::admin::inspection::{Inspection, InspectionOutput};
 use protocol::admin::maintenance::{MaintenanceRequest, ResetAction, ResetTarget};
 
-use crate::admin::reset::apply_reset_action;
+use crate::admin::server::reset::apply_reset_action;
 use crate::admin::tests::*;
 use crate::release::sample::TestMachine;
 use crate::sys::files::power_cut::record_power_cuts;

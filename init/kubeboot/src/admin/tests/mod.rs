@@ -31,12 +31,12 @@ use protocol::enrolment::transcript::Exporter;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::admin::client::ssh_identity::SshKeySources;
 use crate::admin::client::{AdminClient, AdminConnection};
-use crate::admin::control_plane::ControlPlaneAdmin;
-use crate::admin::output::Programs;
-use crate::admin::service::{AdminService, Caller};
-use crate::admin::ssh_identity::SshKeySources;
-use crate::admin::store::ClusterApi;
+use crate::admin::server::control_plane::ControlPlaneAdmin;
+use crate::admin::server::programs::Programs;
+use crate::admin::server::service::{AdminService, Caller};
+use crate::admin::server::store::ClusterApi;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::RemovalLookup;
 use crate::enrolment::channel::ChannelTimeouts;

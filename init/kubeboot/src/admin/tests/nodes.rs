@@ -7,7 +7,8 @@ use model::exit::Exit;
 use model::node_removal::{self, RemovalProgress, RemovalStep};
 use model::token::NodeRole;
 
-use crate::admin::output::{AnswerSink, LineSink};
+use crate::admin::client::output::LineSink;
+use crate::admin::sink::AnswerSink;
 use crate::admin::tests::*;
 use crate::cluster::node_removal::{NodeRemoval, RemovalStepError};
 use crate::sys::files;

@@ -9,7 +9,7 @@ use protocol::admin::objects::{AdminListEntry, AdminObject, UserListEntry};
 use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserRole, UserSpec};
 
-use crate::admin::store::AccountStore;
+use crate::admin::server::store::AccountStore;
 use crate::admin::tests::*;
 use crate::api_client::ApiClient;
 use crate::enrolment::store::EnrolmentStore;

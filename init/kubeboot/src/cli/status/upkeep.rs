@@ -6,7 +6,7 @@ use model::health::{HealthCheckResult, parse_node, upkeep};
 use model::kubernetes::containerd::{CNI_CONFIG_DIR, CNI_CONFIG_NAME};
 use model::kubernetes::select_loopback_address;
 
-use crate::admin::scheduled_backup::check_backups;
+use crate::admin::server::scheduled_backup::check_backups;
 use crate::etcd::{EtcdClient, format_client_url};
 use crate::machine::disk::measure_disk_space;
 use crate::machine::volume_disk;

@@ -21,7 +21,8 @@ use protocol::admin::maintenance::{MaintenanceRequest, UpgradeMessage};
 use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde_json::json;
 
-use crate::admin::output::{AnswerSink, LineSink};
+use crate::admin::client::output::LineSink;
+use crate::admin::sink::AnswerSink;
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;

@@ -23,9 +23,10 @@ use protocol::admin::maintenance::UpgradeMessage;
 use protocol::admin::{AbortError, RequestError};
 use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 
-use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, fail, refuse, run_with_keepalives};
-use crate::admin::output::{AnswerSink, write_json};
-use crate::admin::service::Caller;
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse};
+use crate::admin::server::keepalive::run_with_keepalives;
+use crate::admin::server::service::Caller;
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::etcd;
 use crate::node::ThisNode;
 use crate::release::local_blocks::LocalBlocks;

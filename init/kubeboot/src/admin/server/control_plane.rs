@@ -19,11 +19,12 @@ use protocol::admin::{AbortError, AdminRequest, RequestError};
 use serde_json::{Value, json};
 use tracing::info;
 
-use crate::admin::output::{self, AnswerSink, Programs};
-use crate::admin::recorded_admins::RecordedAdmins;
-use crate::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
-use crate::admin::store::{AccountStore, ClusterApi, find_user_bindings};
-use crate::admin::{maintenance, removal};
+use crate::admin::server::programs::Programs;
+use crate::admin::server::recorded_admins::RecordedAdmins;
+use crate::admin::server::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
+use crate::admin::server::store::{AccountStore, ClusterApi, find_user_bindings};
+use crate::admin::server::{maintenance, removal};
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::api_client::RenewableApiClient;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::{ClusterNodeRemoval, NodeRemoval, RemovalLookup};
@@ -40,15 +41,15 @@ const STATUS_HINT: &str = "see how the cluster is: kubeboot status";
 /// Handles admins' requests on a control plane.
 pub struct ControlPlaneAdmin {
     /// Handles the requests about this machine alone.
-    pub(super) machine: MachineAdmin,
+    pub(in crate::admin) machine: MachineAdmin,
     /// This machine's records as a node.
-    pub(super) this_node: ThisNode,
+    pub(in crate::admin) this_node: ThisNode,
     accounts: AccountStore,
     store: EnrolmentStore,
     /// The cluster's API for everything except ConfigMaps.
-    pub(super) cluster_api: Arc<dyn ClusterApi>,
+    pub(in crate::admin) cluster_api: Arc<dyn ClusterApi>,
     /// Loads the facts about a node that an admin wants to remove.
-    pub(super) removal_lookup: Box<RemovalLookup>,
+    pub(in crate::admin) removal_lookup: Box<RemovalLookup>,
     recorded_admins: RecordedAdmins,
     permits: Permits,
 }
@@ -64,7 +65,7 @@ impl ControlPlaneAdmin {
     }
 
     /// Creates the service with other backends than an API server.
-    pub(super) fn with_backends(
+    pub(in crate::admin) fn with_backends(
         root: &SystemRoot,
         this_node: &ThisNode,
         config_maps: Arc<dyn ConfigMapApi>,
@@ -171,7 +172,7 @@ impl AdminService for ControlPlaneAdmin {
                     .map_err(invalid_request)?;
                 let wanted = user::describe_admin_certificate(&caller.name, *ttl);
                 let issued = self.issue_certificate(&wanted, &public_key, now, Vec::new()).map_err(failed)?;
-                output::write_json(sink, &issued)
+                write_json(sink, &issued)
             }
             AdminRequest::TokenCreate { .. } | AdminRequest::TokenList {} | AdminRequest::TokenRevoke { .. } => {
                 self.handle_token_request(caller, request, now, sink)
@@ -183,13 +184,13 @@ impl AdminService for ControlPlaneAdmin {
                     && self.accounts.set_admin(&line, true, &caller.name, now).map_err(failed)?;
                 // The admin is recorded. If the refresh fails, the next query finds the record.
                 let _ = self.refresh_admins();
-                output::write_json(sink, &json!({"fingerprint": line.fingerprint(), "added": added}))
+                write_json(sink, &json!({"fingerprint": line.fingerprint(), "added": added}))
             }
             AdminRequest::AdminRemove { key, allow_last } => self.remove_admin(caller, key, *allow_last, now, sink),
             AdminRequest::AdminList {} => {
                 let entries: Vec<_> =
                     self.current_admins().map_err(failed)?.into_iter().map(|(_, entry)| entry).collect();
-                output::write_json(sink, &entries)
+                write_json(sink, &entries)
             }
             AdminRequest::UserCreate { user, certificate_request } => {
                 let public_key =
@@ -198,13 +199,13 @@ impl AdminService for ControlPlaneAdmin {
                 self.create_user(caller, user, &public_key, now, sink)
             }
             AdminRequest::UserList {} => {
-                output::write_json(sink, &list_users(&self.accounts.list_users().map_err(failed)?, now))
+                write_json(sink, &list_users(&self.accounts.list_users().map_err(failed)?, now))
             }
             AdminRequest::UserRevoke { name } => self.revoke_user(caller, name, now, sink),
             AdminRequest::ControlPlanes {} => {
                 let servers = self.cluster_api.list_api_servers().unwrap_or_default();
                 let addresses: BTreeSet<IpAddr> = servers.iter().map(SocketAddr::ip).chain([self.address()]).collect();
-                output::write_json(sink, &addresses)
+                write_json(sink, &addresses)
             }
             AdminRequest::Status { .. }
             | AdminRequest::Logs { .. }
@@ -223,7 +224,7 @@ impl AdminService for ControlPlaneAdmin {
                 maintenance::handle_request(&self.machine.root, caller, operation, &admins, sink)
             }
             AdminRequest::NodeFreeName { name } => match self.store.free_name(name).map_err(failed)? {
-                true => output::write_json(sink, &json!({"freed": name})),
+                true => write_json(sink, &json!({"freed": name})),
                 false => {
                     let reason =
                         format!("no worker was removed that had the name {name}, or the name was freed before");
@@ -271,9 +272,7 @@ impl ControlPlaneAdmin {
                 let expires_at = now.saturating_add(*ttl);
                 let record = TokenRecord { role: *role, public_key, expires_at, uses_left: *uses, origin };
                 match self.store.create_token(record).map_err(failed)? {
-                    true => {
-                        output::write_json(sink, &json!({"expires": format_time(expires_at), "join": self.address()}))
-                    }
+                    true => write_json(sink, &json!({"expires": format_time(expires_at), "join": self.address()})),
                     false => {
                         let reason = "a token with this id exists already";
                         let fix = "repeat the command: it creates another token.";
@@ -285,14 +284,11 @@ impl ControlPlaneAdmin {
                 let mut damaged = Vec::new();
                 let tokens = self.store.list_tokens(&mut damaged).map_err(failed)?;
                 let nodes = self.store.list_nodes(&mut damaged).map_err(failed)?;
-                output::write_json(
-                    sink,
-                    &json!({"tokens": tokens::build_token_list(&tokens, &nodes, now), "damaged": damaged}),
-                )
+                write_json(sink, &json!({"tokens": tokens::build_token_list(&tokens, &nodes, now), "damaged": damaged}))
             }
             AdminRequest::TokenRevoke { id } => {
                 match self.store.delete_token(&format!("token-{id}")).map_err(failed)? {
-                    true => output::write_json(sink, &json!({"revoked": id})),
+                    true => write_json(sink, &json!({"revoked": id})),
                     false => {
                         let reason = format!("there is no token with the id {id}");
                         let fix = "list the tokens: kubeboot token list";
@@ -352,7 +348,7 @@ impl ControlPlaneAdmin {
             })?;
             return Err(build_last_admin_error().into());
         }
-        output::write_json(sink, &json!({"fingerprint": line.fingerprint(), "left": remaining.len()}))
+        write_json(sink, &json!({"fingerprint": line.fingerprint(), "left": remaining.len()}))
     }
 
     fn issue_certificate(
@@ -430,7 +426,7 @@ impl ControlPlaneAdmin {
         );
         let issued =
             self.issue_certificate(&user.certificate_spec(), public_key, now, notes).map_err(failed_after_record)?;
-        output::write_json(sink, &issued)
+        write_json(sink, &issued)
     }
 
     fn revoke_user(
@@ -468,7 +464,7 @@ impl ControlPlaneAdmin {
             self.accounts.set_user(name, revoked).map_err(|reason| failed(reason).with_state(state))?;
         }
         let still_valid = user.filter(|user| user.expires > now);
-        output::write_json(
+        write_json(
             sink,
             &UserRevocation {
                 name: name.to_owned(),

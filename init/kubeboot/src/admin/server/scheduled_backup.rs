@@ -10,8 +10,8 @@ use protocol::admin::maintenance::is_recipient;
 use protocol::admin::objects::list_admins;
 use tracing::{info, warn};
 
-use crate::admin::maintenance::{describe_versions, list_recipients};
-use crate::admin::store::AccountStore;
+use crate::admin::server::etcd_data::{describe_versions, list_recipients};
+use crate::admin::server::store::AccountStore;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
 use crate::etcd::backup::stream_backup;

@@ -6,7 +6,7 @@ use model::exit::Exit;
 use model::node_removal::{RemovalProgress, RemovalStep, plan_removal};
 use protocol::admin::{AbortError, RequestError};
 
-use crate::admin::output::AnswerSink;
+use crate::admin::sink::AnswerSink;
 use crate::cluster::node_removal::{NodeRemoval, RemovalStepError};
 
 /// Removes a node. Its pods have `drain_timeout` to move to other nodes; with `None` they end with the node. The client

@@ -6,8 +6,9 @@ use model::settings::manifests;
 use protocol::admin::RequestError;
 use protocol::admin::redact::redact_line;
 
-use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, run_with_keepalives};
-use crate::admin::output::{AnswerSink, write_json};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult};
+use crate::admin::server::keepalive::run_with_keepalives;
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::cluster::{addons, inventory};
 use crate::node::ThisNode;
 use crate::sys::error::HostError;

@@ -15,9 +15,10 @@ use protocol::admin::redact::Redactor;
 use protocol::admin::{AbortError, RequestError};
 use serde_json::{Value, json};
 
-use crate::admin::inspection::run_inspection;
-use crate::admin::output::{self, AnswerSink, Programs};
-use crate::admin::store::ClusterApi;
+use crate::admin::server::inspection::run_inspection;
+use crate::admin::server::programs::{Programs, stream_program_output};
+use crate::admin::server::store::ClusterApi;
+use crate::admin::sink::AnswerSink;
 use crate::api_client::paging::visit_items;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process};
@@ -103,7 +104,7 @@ pub fn write_bundle(
         let mut text = Vec::new();
         let arguments = ["--no-pager", "--quiet", "--output=short-iso-precise"].iter().chain(extra_arguments);
         let arguments: Vec<String> = arguments.map(|argument| (*argument).to_owned()).collect();
-        if let Err(AbortError::Failed(error)) = output::stream_program_output(
+        if let Err(AbortError::Failed(error)) = stream_program_output(
             "The journal was not collected",
             journalctl,
             &arguments,
@@ -209,7 +210,7 @@ fn select_fields(item: &Value, fields: &[&str]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use crate::admin::support_bundle::*;
+    use crate::admin::server::support_bundle::*;
 
     #[test]
     fn private_key_across_the_cut_is_redacted() {

@@ -1,6 +1,11 @@
 //! The client of a node's admin API: determines which cluster is expected, verifies the node, authenticates with
 //! an ssh key and sends a request.
 
+pub mod known_clusters;
+pub mod output;
+mod passphrase;
+pub mod ssh_identity;
+
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -20,9 +25,8 @@ use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::message::{ConnectionPurpose, Rejection};
 use protocol::ssh;
 
-use crate::admin::known_clusters;
-use crate::admin::output::AnswerSink;
-use crate::admin::ssh_identity::{CandidateKey, SshIdentity, SshKeySources};
+use crate::admin::client::ssh_identity::{CandidateKey, SshIdentity, SshKeySources};
+use crate::admin::sink::AnswerSink;
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::{client as enrolment_client, tls};
 use crate::etcd::backup::MAX_BACKUP_LENGTH;

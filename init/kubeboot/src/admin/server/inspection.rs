@@ -11,8 +11,9 @@ use model::exit::Exit;
 use protocol::admin::inspection::{Inspection, InspectionOutput};
 use protocol::admin::{AbortError, RequestError};
 
-use crate::admin::maintenance::run_with_keepalives;
-use crate::admin::output::{AnswerSink, Programs, write_json};
+use crate::admin::server::keepalive::run_with_keepalives;
+use crate::admin::server::programs::Programs;
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::sys::error::HostError;
 use crate::sys::process;
 

@@ -244,7 +244,7 @@ mod tests {
     use protocol::admin::user::{UserRole, UserSpec};
     use serde_json::json;
 
-    use crate::admin::store::*;
+    use crate::admin::server::store::*;
     use crate::api_client::fake_server::{create_authority, create_client, start_server};
 
     #[test]

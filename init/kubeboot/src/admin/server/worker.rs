@@ -6,9 +6,10 @@ use model::certificates::UnixSeconds;
 use protocol::admin::worker_rejection::reject_on_worker;
 use protocol::admin::{AbortError, AdminRequest};
 
-use crate::admin::maintenance;
-use crate::admin::output::{self, AnswerSink, Programs};
-use crate::admin::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
+use crate::admin::server::maintenance;
+use crate::admin::server::programs::Programs;
+use crate::admin::server::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::enrolment::client as enrolment_client;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
@@ -75,7 +76,7 @@ impl AdminService for WorkerAdmin {
         request.validate()?;
         self.ensure_admin(caller)?;
         if *request == (AdminRequest::ControlPlanes {}) {
-            return output::write_json(sink, &self.known_control_planes());
+            return write_json(sink, &self.known_control_planes());
         }
         if let AdminRequest::Maintenance(request) = request
             && request.is_allowed_on_workers()

@@ -1,53 +1,14 @@
-//! Sinks for the answer to a request, and programs whose output is an answer.
+//! Sinks that write an answer to a terminal or a file.
 
 use std::fs::OpenOptions;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
 
-use model::exit::Exit;
-use protocol::admin::redact::Redactor;
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, KEEPALIVE_INTERVAL, RequestError};
-use serde::Serialize;
+use protocol::admin::AbortError;
 
-use crate::sys::{files, systemd};
-
-/// Size of the buffer for a program's output, in bytes.
-const READ_BUFFER_SIZE: usize = 16 << 10;
-
-/// Receives the answer to a request.
-pub trait AnswerSink {
-    /// Takes the next part of the answer.
-    ///
-    /// # Errors
-    /// [`AbortError::OutputClosed`].
-    fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError>;
-    /// Notes that the request is still being worked on.
-    ///
-    /// # Errors
-    /// [`AbortError`]: the work has to stop.
-    fn keep_alive(&mut self) -> Result<(), AbortError>;
-
-    /// Reads a part of the file that the sender of the request offers.
-    fn read_upload(&mut self, _offset: u64, _buffer: &mut [u8]) -> io::Result<()> {
-        Err(io::Error::other("the request offers no file"))
-    }
-}
-
-/// Collects the whole answer in memory.
-impl AnswerSink for Vec<u8> {
-    fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError> {
-        self.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
-        Ok(())
-    }
-}
+use crate::admin::sink::AnswerSink;
+use crate::sys::files;
 
 /// Maximum length of a line, in bytes.
 const MAX_LINE_LENGTH: usize = 64 << 10;
@@ -185,148 +146,9 @@ impl<S: AnswerSink> AnswerSink for SanitizedSink<S> {
     }
 }
 
-/// Answers with a value as JSON.
-///
-/// # Errors
-/// [`AbortError::OutputClosed`].
-pub fn write_json(sink: &mut dyn AnswerSink, value: &impl Serialize) -> Result<u8, AbortError> {
-    sink.write_part(&serde_json::to_vec(value).expect("plain data"))?;
-    Ok(Exit::Success.code())
-}
-
-/// Programs whose output is an answer.
-#[derive(Debug, Clone)]
-pub struct Programs {
-    /// The executable of kubeboot itself.
-    pub kubeboot: PathBuf,
-    /// systemd's journalctl(1), and its first arguments.
-    pub journalctl: Vec<String>,
-    /// systemd-run(1).
-    pub systemd_run: &'static str,
-    /// Returns whether systemd knows no unit of this name.
-    pub is_unit_unknown: fn(&str) -> bool,
-    /// How often the waiting client gets a keepalive while a program runs.
-    pub keepalive_interval: Duration,
-}
-
-impl Default for Programs {
-    fn default() -> Self {
-        let kubeboot = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("kubeboot"));
-        Programs {
-            kubeboot,
-            journalctl: vec!["journalctl".to_owned()],
-            systemd_run: "systemd-run",
-            is_unit_unknown: systemd::is_unit_unknown,
-            keepalive_interval: KEEPALIVE_INTERVAL,
-        }
-    }
-}
-
-/// Answers with the last lines of the journal.
-///
-/// # Errors
-/// There is no such unit, and those of [`stream_program_output`].
-pub fn write_logs(
-    programs: &Programs,
-    unit: Option<&str>,
-    follow: bool,
-    lines: u32,
-    sink: &mut dyn AnswerSink,
-) -> Result<u8, AbortError> {
-    if let Some(unit) = unit.filter(|unit| (programs.is_unit_unknown)(unit)) {
-        let (summary, reason) = ("The logs can't be shown", format!("there is no unit {unit}"));
-        let fix = "correct the name, such as kubelet, or leave it out to see the logs of all units.";
-        return Err(RequestError::new(Exit::BadInput, summary, reason, fix).into());
-    }
-    let mut arguments = vec!["--no-pager".to_owned(), "--quiet".to_owned(), "--output=short-iso".to_owned()];
-    arguments.push(format!("--lines={lines}"));
-    arguments.extend(unit.map(|unit| format!("--unit={unit}")));
-    arguments.extend(follow.then(|| "--follow".to_owned()));
-    stream_program_output(
-        "The logs can't be shown",
-        &programs.journalctl,
-        &arguments,
-        programs.keepalive_interval,
-        sink,
-    )?;
-    Ok(Exit::Success.code())
-}
-
-/// A child process that is killed when this value is dropped.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Answers with a program's output, redacted line by line, until the program ends or [`ADMIN_REQUEST_TIMEOUT`] has
-/// passed. At every `keepalive_interval`, the sink decides whether to continue.
-///
-/// # Errors
-/// The program can't be started or fails, or the sink aborts the answer. A running program is killed then.
-pub fn stream_program_output(
-    summary: &'static str,
-    program: &[String],
-    arguments: &[String],
-    keepalive_interval: Duration,
-    sink: &mut dyn AnswerSink,
-) -> Result<(), AbortError> {
-    let failed =
-        |reason: String| RequestError::new(Exit::Failure, summary, reason, "try again, or see: kubeboot status");
-    let (name, first_arguments) =
-        program.split_first().ok_or_else(|| failed("no program is configured for it".to_owned()))?;
-    let child = Command::new(name)
-        .args(first_arguments)
-        .args(arguments)
-        .env("LC_ALL", "C.UTF-8")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .map_err(|error| failed(format!("{name} could not be started: {error}")))?;
-    let mut child = KillOnDrop(child);
-    let mut pipe = child.0.stdout.take().expect("stdout is piped");
-    // The channel is bounded, so that a slow reader slows down the program and does not fill this machine's memory.
-    let (sender, receiver) = mpsc::sync_channel::<Vec<u8>>(2);
-    std::thread::spawn(move || {
-        let mut buffer = vec![0; READ_BUFFER_SIZE];
-        while let Ok(count @ 1..) = pipe.read(&mut buffer) {
-            if sender.send(buffer[..count].to_vec()).is_err() {
-                return;
-            }
-        }
-    });
-    let (start, mut last_keepalive) = (Instant::now(), Instant::now());
-    let mut redactor = Redactor::default();
-    loop {
-        let part = receiver.recv_timeout(keepalive_interval);
-        if last_keepalive.elapsed() >= keepalive_interval || matches!(part, Err(RecvTimeoutError::Timeout)) {
-            sink.keep_alive()?;
-            last_keepalive = Instant::now();
-        }
-        match part {
-            Ok(part) => sink.write_part(&redactor.redact(&part))?,
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => break,
-        }
-        if start.elapsed() >= ADMIN_REQUEST_TIMEOUT {
-            return sink.write_part(&redactor.finish());
-        }
-    }
-    sink.write_part(&redactor.finish())?;
-    match child.0.wait() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(failed(format!("{name} ended with {status}")).into()),
-        Err(error) => Err(failed(format!("{name}: {error}")).into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use crate::admin::output::*;
+    use crate::admin::client::output::*;
     use crate::sys::files::power_cut::record_power_cuts;
     use crate::sys::sample::create_test_machine;
 

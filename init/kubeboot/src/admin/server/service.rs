@@ -8,9 +8,10 @@ use model::certificates::UnixSeconds;
 use model::exit::Exit;
 use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS, RequestError};
 
-use crate::admin::output::{self, AnswerSink, Programs};
-use crate::admin::store::ClusterApi;
-use crate::admin::{inspection, support_bundle};
+use crate::admin::server::programs::{Programs, write_logs};
+use crate::admin::server::store::ClusterApi;
+use crate::admin::server::{inspection, support_bundle};
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::mesh::members_socket;
 use crate::sys::error::HostError;
 use crate::sys::process;
@@ -113,7 +114,7 @@ impl MachineAdmin {
         Some(match request {
             AdminRequest::Status { why: explain, json } => self.write_status(*explain, *json, sink),
             AdminRequest::Logs { unit, follow, lines } => {
-                output::write_logs(&self.programs, unit.as_deref(), *follow, *lines, sink)
+                write_logs(&self.programs, unit.as_deref(), *follow, *lines, sink)
             }
             AdminRequest::Inspect(command) => inspection::write_inspection(&self.programs, *command, sink),
             AdminRequest::SupportBundle {} => {
@@ -121,7 +122,7 @@ impl MachineAdmin {
             }
             AdminRequest::Members {} => members_socket::load_mesh_view(&self.root)
                 .map_err(AbortError::from)
-                .and_then(|view| output::write_json(sink, &view)),
+                .and_then(|view| write_json(sink, &view)),
             _ => return None,
         })
     }

@@ -11,7 +11,7 @@ use protocol::admin::objects::{AdminObject, list_admins};
 use protocol::mesh::publish::KnownAdmins;
 use tracing::warn;
 
-use crate::admin::store::AccountStore;
+use crate::admin::server::store::AccountStore;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::mesh::MeshStatusReader;
 use crate::node::admin_cache;
@@ -149,7 +149,7 @@ mod tests {
     use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
     use protocol::mesh::AdminKeySet;
 
-    use crate::admin::recorded_admins::*;
+    use crate::admin::server::recorded_admins::*;
     use crate::sys::files;
 
     const ADA: u8 = 1;

@@ -15,7 +15,7 @@ use protocol::admin::ssh_agent;
 use protocol::ssh::{self, SshSignatureError};
 use zeroize::Zeroizing;
 
-use crate::admin::passphrase::unlock_key;
+use crate::admin::client::passphrase::unlock_key;
 use crate::sys::error::{Context, HostError};
 
 /// Timeout of ssh-agent. It may have to ask the user, or wait for the user to touch a hardware token.

@@ -8,8 +8,8 @@ use protocol::admin::frame::{Frame, RequestError, max_length};
 use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, exchange};
 use tracing::info;
 
-use crate::admin::output::AnswerSink;
-use crate::admin::service::{AdminService, Caller};
+use crate::admin::server::service::{AdminService, Caller};
+use crate::admin::sink::AnswerSink;
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::sys::clock;
 

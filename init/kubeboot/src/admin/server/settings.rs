@@ -15,9 +15,10 @@ use protocol::admin::RequestError;
 use protocol::admin::maintenance::SettingsAction;
 use serde_json::{Value, json};
 
-use crate::admin::maintenance::{MaintenanceError, MaintenanceResult, refuse, run_with_keepalives};
-use crate::admin::output::{AnswerSink, write_json};
-use crate::admin::service::Caller;
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse};
+use crate::admin::server::keepalive::run_with_keepalives;
+use crate::admin::server::service::Caller;
+use crate::admin::sink::{AnswerSink, write_json};
 use crate::api_client::ApiClient;
 use crate::cluster::addons;
 use crate::node::{ThisNode, revision};

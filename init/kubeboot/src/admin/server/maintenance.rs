@@ -1,0 +1,134 @@
+//! Passes each maintenance request on to its handler.
+
+use std::time::Duration;
+
+use model::etcd::snapshots::SnapshotKind;
+use model::exit::Exit;
+use model::node_removal::list_drain_warnings;
+use protocol::admin::key_line::AdminKeyLine;
+use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, ResetTarget};
+use protocol::admin::{AbortError, RequestError};
+use serde_json::json;
+
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse};
+use crate::admin::server::etcd_data::{require_snapshot, restore_snapshot, send_backup};
+use crate::admin::server::keepalive::run_with_keepalives;
+use crate::admin::server::node::maintain_node;
+use crate::admin::server::service::Caller;
+use crate::admin::server::{addons, reset, settings, upgrade};
+use crate::admin::sink::{AnswerSink, write_json};
+use crate::cluster::maintenance;
+use crate::etcd::snapshots;
+use crate::node::ThisNode;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
+
+/// A reboot is often wanted because the API hangs, and must not wait long for its warnings.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `admins` are the recipients of a backup.
+pub(super) fn handle_request(
+    root: &SystemRoot,
+    caller: &Caller,
+    request: &MaintenanceRequest,
+    admins: &[AdminKeyLine],
+    sink: &mut dyn AnswerSink,
+) -> Result<u8, AbortError> {
+    let summary = request.failure_summary();
+    dispatch_request(root, caller, request, admins, sink).map_err(|error| match error {
+        MaintenanceError::Host(error) => {
+            let fix = error.root_cause().suggest_fix().unwrap_or("remove the cause, and run the command again.");
+            RequestError::new(Exit::Failure, summary, error, fix).into()
+        }
+        MaintenanceError::Explained(error) => RequestError { what: summary.to_owned(), ..error }.into(),
+        MaintenanceError::Aborted(error) => error,
+    })
+}
+
+fn dispatch_request(
+    root: &SystemRoot,
+    caller: &Caller,
+    request: &MaintenanceRequest,
+    admins: &[AdminKeyLine],
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let this_node = ThisNode::load(root)?;
+    if !this_node.is_control_plane() && !request.is_allowed_on_workers() {
+        return Err(refuse("this machine is a worker", "name a control plane with --node."));
+    }
+    match request {
+        MaintenanceRequest::ReleaseList {} => Ok(write_json(sink, &read_release_status(root)?)?),
+        MaintenanceRequest::EtcdList {} => Ok(write_json(sink, &snapshots::list_snapshots(root))?),
+        _ if maintenance::is_shutting_down(root) => Err(refuse("the machine is stopping", "wait until it is back.")),
+        MaintenanceRequest::Upgrade { source, options, plan_only, now, cluster } => {
+            let request = upgrade::UpgradeRequest {
+                source,
+                options: *options,
+                plan_only: *plan_only,
+                admin_time: *now,
+                cluster: *cluster,
+            };
+            upgrade::stage_release(root, &this_node, caller, &request, sink)
+        }
+        MaintenanceRequest::Rollback { reboot, force } => {
+            upgrade::request_rollback(root, &this_node, caller, *reboot, *force, sink)
+        }
+        MaintenanceRequest::UpgradeStatus {} => upgrade::steer_cluster_upgrade(root, &this_node, caller, None, sink),
+        MaintenanceRequest::SteerUpgrade { command } => {
+            upgrade::steer_cluster_upgrade(root, &this_node, caller, Some(command), sink)
+        }
+        MaintenanceRequest::Settings { action } => settings::handle_action(root, &this_node, caller, *action, sink),
+        MaintenanceRequest::AddonList {} => addons::write_list(root, &this_node, sink),
+        MaintenanceRequest::AddonApply { name, length, purge } => {
+            addons::apply_manifests(root, &this_node, (name, *length), *purge, sink)
+        }
+        MaintenanceRequest::ReleaseVerify {} => upgrade::verify_releases(root, sink),
+        MaintenanceRequest::Node { name, .. } | MaintenanceRequest::Reset { name, .. }
+            if *name != this_node.node.name =>
+        {
+            Err(refuse(format!("this machine is {}, not {name}", this_node.node.name), "name its address with --node."))
+        }
+        MaintenanceRequest::Node { action, drain_timeout, force, .. } => {
+            let result = maintain_node(root, &this_node, *action, *drain_timeout, *force, sink);
+            if maintenance::uncordon_if_marked(root).is_err() {
+                wake_supervisor(root);
+            }
+            result
+        }
+        MaintenanceRequest::DrainWarnings { name, action, drain_timeout } => {
+            let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}");
+            let list_pods = || this_node.api_client(root)?.get_with_timeout(&path, WARNINGS_TIMEOUT);
+            let pods = list_pods().map_err(HostError::from)?;
+            let drains = *action == NodeAction::Drain || maintenance::has_other_nodes(root, &this_node)?;
+            Ok(write_json(sink, &list_drain_warnings(&pods, drain_timeout.filter(|_| drains).map(u64::from)))?)
+        }
+        MaintenanceRequest::ResetTarget {} => {
+            let control_plane = this_node.is_control_plane();
+            Ok(write_json(sink, &ResetTarget { name: this_node.node.name, control_plane })?)
+        }
+        MaintenanceRequest::Reset { action, .. } => {
+            reset::apply_reset_action(root, *action).map_err(AbortError::Failed)?;
+            Ok(write_json(sink, &json!({}))?)
+        }
+        MaintenanceRequest::EtcdSnapshot {} => {
+            let name =
+                run_with_keepalives(sink, || snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Manual))?;
+            let mut snapshots = snapshots::list_snapshots(root);
+            snapshots.retain(|snapshot| snapshot.name == name);
+            Ok(write_json(sink, &snapshots)?)
+        }
+        MaintenanceRequest::EtcdRestore { snapshot, discard_newer_data } => {
+            restore_snapshot(root, &this_node, snapshot, *discard_newer_data, sink)
+        }
+        MaintenanceRequest::EtcdDelete { snapshot } => {
+            require_snapshot(root, snapshot)?;
+            run_with_keepalives(sink, || snapshots::delete_snapshot(root, snapshot))?;
+            Ok(write_json(sink, &snapshots::list_snapshots(root))?)
+        }
+        MaintenanceRequest::Backup { recipients, without_api } => {
+            let sender = caller.ssh_key.as_deref().and_then(AdminKeyLine::from_key);
+            send_backup(root, &this_node, if *without_api { sender.as_slice() } else { admins }, recipients, sink)
+        }
+    }
+}

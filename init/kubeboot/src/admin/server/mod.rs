@@ -1,0 +1,23 @@
+//! The server's side of the admin API. `session` serves a connection, `control_plane` and `worker` handle the requests
+//! of their role, and `maintenance` passes those that change a machine on to a file for each subject.
+
+mod addons;
+pub mod control_plane;
+mod error;
+mod etcd_data;
+mod inspection;
+mod keepalive;
+mod maintenance;
+mod node;
+pub mod programs;
+pub mod recorded_admins;
+pub mod removal;
+pub mod reset;
+pub mod scheduled_backup;
+pub mod service;
+pub mod session;
+mod settings;
+pub mod store;
+pub mod support_bundle;
+mod upgrade;
+pub mod worker;

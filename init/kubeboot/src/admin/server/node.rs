@@ -1,0 +1,79 @@
+//! Drains, reboots or shuts down this machine.
+
+use std::time::Duration;
+
+use model::paths;
+use protocol::admin::maintenance::NodeAction;
+use serde_json::json;
+
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse};
+use crate::admin::server::keepalive::Keepalive;
+use crate::admin::sink::{AnswerSink, write_json};
+use crate::cluster::maintenance;
+use crate::cluster::node_removal::RemovalStepError;
+use crate::etcd;
+use crate::node::ThisNode;
+use crate::release::staging::lock_maintenance;
+use crate::sys::error::{Context, HostError};
+use crate::sys::files;
+use crate::sys::root::SystemRoot;
+use crate::upgrade::cluster::store;
+use crate::upgrade::supervisor_channel::read_release_status;
+
+pub(super) fn maintain_node(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    action: NodeAction,
+    drain_timeout: Option<u32>,
+    force: bool,
+    sink: &mut dyn AnswerSink,
+) -> MaintenanceResult {
+    let _lock = lock_maintenance(root)?;
+    let is_checked = action != NodeAction::Drain && !force;
+    if is_checked && !read_release_status(root)?.is_settled() {
+        return Err(refuse("an upgrade or a rollback has not ended", "wait for it, or add --force."));
+    }
+    let check_etcd = || match is_checked && this_node.is_control_plane() {
+        true => check_control_plane_may_stop(root, this_node),
+        false => Ok(()),
+    };
+    check_etcd()?;
+    let not_drained = |error: HostError| {
+        let state = "Pods that moved stay where they are. The node is cordoned only if it was before.";
+        fail(
+            error,
+            state,
+            "remove the cause, or give a longer --drain-timeout. A reboot or a shutdown also has --without-drain.",
+        )
+    };
+    if let Some(seconds) = drain_timeout
+        && (action == NodeAction::Drain || maintenance::has_other_nodes(root, this_node).map_err(not_drained)?)
+    {
+        let mut keepalive = Keepalive::start();
+        let drained = maintenance::drain_this_node(root, this_node, Duration::from_secs(seconds.into()), &mut || {
+            keepalive.send_if_due(sink)
+        });
+        drained.map_err(|error| match error {
+            RemovalStepError::Failed(error) => not_drained(error),
+            RemovalStepError::Aborted(error) => error.into(),
+        })?;
+        check_etcd()?;
+    }
+    match action {
+        // The admin asked for this cordon, so the admin ends it.
+        NodeAction::Drain => files::remove_file(&root.path(paths::CORDON_MARKER)).context(paths::CORDON_MARKER)?,
+        NodeAction::Reboot => maintenance::stop_machine(root, "reboot")?,
+        NodeAction::Shutdown => maintenance::stop_machine(root, "poweroff")?,
+    }
+    Ok(write_json(sink, &json!({"node": this_node.node.name, "action": action}))?)
+}
+
+/// The holder of the upgrade lease may stop its etcd at any moment, although that still answers.
+fn check_control_plane_may_stop(root: &SystemRoot, this_node: &ThisNode) -> Result<(), MaintenanceError> {
+    etcd::check_other_control_planes(root, this_node)
+        .map_err(|error| refuse(error, "repair that control plane first, or add --force."))?;
+    store::find_lease_holder(root, this_node).map_or(Ok(()), |holder| {
+        let fix = "wait for that node after kubeboot upgrade pause, or add --force.";
+        Err(refuse(format!("{holder} holds the cluster's upgrade lease"), fix))
+    })
+}
