@@ -1,25 +1,28 @@
 //! Tells the client to keep waiting while a request is worked on.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use protocol::admin::{AbortError, KEEPALIVE_INTERVAL};
 
 use crate::admin::sink::AnswerSink;
 
 /// Limits how often a loop sends keepalives, each of which looks the admin up.
-pub(super) struct Keepalive(Instant);
+pub(super) struct Keepalive {
+    interval: Duration,
+    last: Instant,
+}
 
 impl Keepalive {
-    pub(super) fn start() -> Self {
-        Keepalive(Instant::now())
+    pub(super) fn start(interval: Duration) -> Self {
+        Keepalive { interval, last: Instant::now() }
     }
 
     pub(super) fn send_if_due(&mut self, sink: &mut dyn AnswerSink) -> Result<(), AbortError> {
-        if self.0.elapsed() < KEEPALIVE_INTERVAL {
+        if self.last.elapsed() < self.interval {
             return Ok(());
         }
-        self.0 = Instant::now();
+        self.last = Instant::now();
         sink.keep_alive()
     }
 }

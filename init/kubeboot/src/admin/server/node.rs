@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use model::paths;
+use protocol::admin::KEEPALIVE_INTERVAL;
 use protocol::admin::maintenance::NodeAction;
 use serde_json::json;
 
@@ -49,7 +50,7 @@ pub(super) fn maintain_node(
     if let Some(seconds) = drain_timeout
         && (action == NodeAction::Drain || maintenance::has_other_nodes(root, this_node).map_err(not_drained)?)
     {
-        let mut keepalive = Keepalive::start();
+        let mut keepalive = Keepalive::start(KEEPALIVE_INTERVAL);
         let drained = maintenance::drain_this_node(root, this_node, Duration::from_secs(seconds.into()), &mut || {
             keepalive.send_if_due(sink)
         });

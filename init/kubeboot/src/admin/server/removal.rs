@@ -1,11 +1,12 @@
 //! Removes a node step by step and reports the progress to the waiting client.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use model::exit::Exit;
 use model::node_removal::{RemovalProgress, RemovalStep, plan_removal};
 use protocol::admin::{AbortError, RequestError};
 
+use crate::admin::server::keepalive::Keepalive;
 use crate::admin::sink::AnswerSink;
 use crate::cluster::node_removal::{NodeRemoval, RemovalStepError};
 
@@ -39,15 +40,8 @@ pub fn remove_node(
         if *step == RemovalStep::Drain {
             write_progress(sink, &RemovalProgress::Started(step.clone()))?;
         }
-        let mut last_keepalive = Instant::now();
-        let mut keep_alive = || {
-            if last_keepalive.elapsed() < keepalive_interval {
-                return Ok(());
-            }
-            last_keepalive = Instant::now();
-            sink.keep_alive()
-        };
-        match removal.run_step(step, drain_timeout.unwrap_or_default(), &mut keep_alive) {
+        let mut keepalive = Keepalive::start(keepalive_interval);
+        match removal.run_step(step, drain_timeout.unwrap_or_default(), &mut || keepalive.send_if_due(sink)) {
             Ok(()) => {}
             Err(RemovalStepError::Aborted(AbortError::Failed(error))) => {
                 return Err(error.with_state(state()).into());
