@@ -108,6 +108,20 @@ fn modules_import_only_downwards() {
 }
 
 #[test]
+fn client_and_server_of_the_admin_api_do_not_import_each_other() {
+    for (side, other) in [("client", "server"), ("server", "client")] {
+        let entries = fs::read_dir(source_folder("kubeboot").join("admin").join(side)).unwrap();
+        for path in entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
+            let code = remove_tests_and_comments(&fs::read_to_string(&path).unwrap());
+            // With `admin` as the root, the imports are its modules.
+            let code = code.replace("crate::", "").replace("admin::", "crate::");
+            let depth = if path.ends_with("mod.rs") { 1 } else { 2 };
+            assert!(!list_imports(&code, depth).contains(other), "{} imports admin::{other}", path.display());
+        }
+    }
+}
+
+#[test]
 fn imports_are_found_in_every_form() {
     for (code, depth, expected) in [
         ("use crate::a::{b, c};", 1, "a"),
