@@ -4,6 +4,7 @@
 
 pub mod archive;
 pub mod certificates;
+pub mod check;
 pub mod cluster_records;
 pub mod cluster_upgrade;
 pub mod codec;

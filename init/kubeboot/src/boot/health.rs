@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::check::CheckId;
 use model::cluster_records::BOOTSTRAP_WINDOW;
 use model::console_text;
 use model::exit::Exit;
@@ -76,7 +77,7 @@ fn wait_until_healthy(root: &SystemRoot, events: &mut EventWriter) -> Result<(),
     let mut observer = HealthObserver::new(root, &this_node)?;
     let mut console = Console::open(root);
     let start = clock::monotonic();
-    let mut previous: BTreeMap<String, HealthCheckResult> = BTreeMap::new();
+    let mut previous: BTreeMap<CheckId, HealthCheckResult> = BTreeMap::new();
     let mut last_reminder = start;
     loop {
         let check_start = clock::monotonic();
@@ -135,7 +136,7 @@ struct HealthChanges {
 
 fn report_changes(
     results: &[HealthCheckResult],
-    previous: &mut BTreeMap<String, HealthCheckResult>,
+    previous: &mut BTreeMap<CheckId, HealthCheckResult>,
     events: &mut EventWriter,
 ) -> HealthChanges {
     let mut changes = HealthChanges::default();
@@ -152,16 +153,16 @@ fn report_changes(
         if pass && let Some(name) = find_boot_phase(&check) {
             events.emit(EventKind::Phase { name: name.to_owned() });
         }
-        events.emit(EventKind::HealthCheck { check, pass, observed });
+        events.emit(EventKind::HealthCheck { check: check.to_string(), pass, observed });
     }
     changes
 }
 
 /// Returns the phase of the boot that ends when this health check passes, if there is one.
-fn find_boot_phase(check: &str) -> Option<&'static str> {
+fn find_boot_phase(check: &CheckId) -> Option<&'static str> {
     match check {
-        "api" => Some("api-ready"),
-        "kubelet" => Some("node-ready"),
+        CheckId::Api => Some("api-ready"),
+        CheckId::Kubelet => Some("node-ready"),
         _ => None,
     }
 }
@@ -271,7 +272,7 @@ mod tests {
     use crate::boot::health::*;
 
     fn build_result(check: &str, pass: bool, observed: &str) -> HealthCheckResult {
-        HealthCheckResult { check: check.to_owned(), pass, observed: observed.to_owned() }
+        HealthCheckResult { check: check.to_owned().into(), pass, observed: observed.to_owned() }
     }
 
     #[test]

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 
-use model::health::{self, ExpectedState, ObservedNode, ObservedPod, ObservedState, parse_node, parse_pods};
+use model::health::{
+    self, ExpectedState, Finding, ObservedNode, ObservedPod, ObservedState, Outcome, parse_node, parse_pods,
+};
 use model::kubernetes::containerd::CONTAINER_STATE_DIR;
 use model::kubernetes::static_pods::POD_PORTS;
 use model::paths;
@@ -102,7 +104,7 @@ impl HealthObserver {
     /// each unanswered request takes its whole timeout, and the caller waits.
     pub fn observe_all(&mut self) {
         let answer = self.api.get_text("/readyz");
-        let no_answer = answer.as_ref().err().map(ToString::to_string);
+        let no_answer = answer.as_ref().err().map(|error| Finding::from(error.to_string()));
         self.is_api_silent = no_answer.is_some();
         self.observed.api = Some(self.interpret_readyz(answer));
         self.observed.node = Some(no_answer.clone().map_or_else(|| self.get_node(), Err));
@@ -173,39 +175,39 @@ impl HealthObserver {
     }
 
     /// Sends a DNS query, but only if the Service has a ready endpoint: an unanswered query takes its whole timeout.
-    fn check_dns(&self, name: &str) -> Result<String, String> {
+    fn check_dns(&self, name: &str) -> Outcome {
         // A worker has no permission to list the endpoints. In most cases the cluster's DNS has been running long
         // before a worker joins.
         if self.is_control_plane() {
             let slices = self.api.get(DNS_ENDPOINTS_PATH).map_err(|error| error.to_string())?;
             if !health::has_ready_endpoint(&slices) {
-                return Err("the Service kube-dns has no ready endpoint".to_owned());
+                return Err("the Service kube-dns has no ready endpoint".into());
             }
         }
         let server = self.dns_address;
         probe::resolve_name(server, name).map(|address| format!("{server} resolves {name} to {address}"))
     }
 
-    fn interpret_readyz(&self, answer: Result<(u16, String), ApiError>) -> Result<String, String> {
+    fn interpret_readyz(&self, answer: Result<(u16, String), ApiError>) -> Outcome {
         match answer {
             Ok((200, _)) => Ok(format!("{} is ready", self.api.server())),
             Ok((status, body)) => {
-                Err(format!("{} answers {status}: {}", self.api.server(), extract_failed_checks(&body)))
+                Err(format!("{} answers {status}: {}", self.api.server(), extract_failed_checks(&body)).into())
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.to_string().into()),
         }
     }
 
-    fn get_node(&self) -> Result<ObservedNode, String> {
+    fn get_node(&self) -> Result<ObservedNode, Finding> {
         let path = format!("/api/v1/nodes/{}", self.expected.node_name);
         match self.api.get_optional(&path) {
             Ok(Some(node)) => Ok(parse_node(&node)),
-            Ok(None) => Err(format!("the kubelet has not registered {} yet", self.expected.node_name)),
-            Err(error) => Err(error.to_string()),
+            Ok(None) => Err(format!("the kubelet has not registered {} yet", self.expected.node_name).into()),
+            Err(error) => Err(error.to_string().into()),
         }
     }
 
-    fn list_pods(&self) -> Result<Vec<ObservedPod>, String> {
+    fn list_pods(&self) -> Result<Vec<ObservedPod>, Finding> {
         let path =
             format!("/api/v1/namespaces/kube-system/pods?fieldSelector=spec.nodeName%3D{}", self.expected.node_name);
         let pods = self.api.get(&path).map_err(|error| error.to_string())?;
@@ -227,26 +229,28 @@ impl HealthObserver {
         self.expected.static_pods.iter().zip(POD_PORTS).filter(is_hidden).map(|(name, _)| name.clone()).collect()
     }
 
-    fn check_endpoint(&self, port: u16, path: &str) -> Result<String, String> {
+    fn check_endpoint(&self, port: u16, path: &str) -> Outcome {
         let address = SocketAddr::new(self.loopback_address, port);
         match probe::send_http_get(address, path) {
             Ok((200, _)) => Ok(format!("{address}{path} is healthy")),
-            Ok((status, body)) => Err(format!("{address}{path} answers {status}: {}", extract_failed_checks(&body))),
-            Err(error) => Err(format!("{address}{path}: {error}")),
+            Ok((status, body)) => {
+                Err(format!("{address}{path} answers {status}: {}", extract_failed_checks(&body)).into())
+            }
+            Err(error) => Err(format!("{address}{path}: {error}").into()),
         }
     }
 
-    fn read_flannel_lease(&self) -> Result<String, String> {
+    fn read_flannel_lease(&self) -> Outcome {
         let text = files::read_optional(&self.root.path(FLANNEL_SUBNET_FILE)).ok().flatten().unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let subnet = text.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET="));
         subnet
             .map(|subnet| format!("flanneld serves {subnet}"))
-            .ok_or_else(|| format!("no lease yet in {FLANNEL_SUBNET_FILE}"))
+            .ok_or_else(|| format!("no lease yet in {FLANNEL_SUBNET_FILE}").into())
     }
 }
 
-fn has_passed(answer: &Option<Result<String, String>>) -> bool {
+fn has_passed(answer: &Option<Outcome>) -> bool {
     matches!(answer, Some(Ok(_)))
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use model::health::dns;
+use model::health::{Finding, dns};
 
 use crate::sys::http;
 
@@ -28,7 +28,7 @@ pub fn send_http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String
 ///
 /// # Errors
 /// A message: the server did not answer in time, returned an error code, or has no address.
-pub fn resolve_name(server: IpAddr, name: &str) -> Result<IpAddr, String> {
+pub fn resolve_name(server: IpAddr, name: &str) -> Result<IpAddr, Finding> {
     // The id need not be random: only the server sees it, because this machine controls the source port and the path.
     let id = crate::sys::clock::monotonic().subsec_micros() as u16;
     let question = dns::encode_query(id, name, server).ok_or_else(|| format!("{name:?} is not a valid domain name"))?;
@@ -50,7 +50,7 @@ pub fn resolve_name(server: IpAddr, name: &str) -> Result<IpAddr, String> {
     })?;
     let addresses =
         dns::decode_response(id, &answer).map_err(|reason| format!("{server} was asked for {name}: {reason}"))?;
-    addresses.first().copied().ok_or_else(|| format!("{server} has no address for {name}"))
+    addresses.first().copied().ok_or_else(|| format!("{server} has no address for {name}").into())
 }
 
 #[cfg(test)]

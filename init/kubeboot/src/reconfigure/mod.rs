@@ -2,11 +2,15 @@
 //! `upgrade/settings/requests.rs`, and needs neither the cluster nor a write to `/var` to go back.
 
 mod switch;
+pub(crate) mod system;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use model::check::{CheckId, Failure};
 use model::cluster_upgrade::report::StepProgress;
 use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest, RevisionRecord};
 use model::console_text::limit_text;
@@ -21,20 +25,20 @@ use model::upgrade::checks::count_pods;
 use model::upgrade::trial::TrialOutcome;
 use tracing::{error, info, warn};
 
-use crate::cluster::maintenance;
 use crate::etcd;
 use crate::machine::facts::{LatencyProbe, gather_facts_with};
-use crate::machine::steps::report_step;
 use crate::node::{ThisNode, revision};
-use crate::reconfigure::watch::Baseline;
+use crate::reconfigure::system::SettingsSystem;
+use crate::reconfigure::watch::WatchedSettings;
 use crate::release::staging::lock_maintenance;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files, wait};
+use crate::sys::{files, wait};
 use crate::upgrade::observer::find_pod_limit;
 use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::settings::checks::check_servers;
 use crate::upgrade::supervisor_channel::read_release_status;
+use crate::upgrade::trial::RealSystem;
 
 /// How long a change waits for an upgrade or a drain of this machine, or for the other control planes.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -50,13 +54,17 @@ pub struct Args {}
 /// Exits with a failure only if systemd has to start it again.
 pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
-    let Some(request) = revision::read_request(&root) else { return Exit::Success };
-    let outcome = Change::prepare(&root, request).and_then(Change::carry_out);
+    run_request(&root, &RealSystem { root: root.clone() })
+}
+
+fn run_request(root: &SystemRoot, system: &dyn SettingsSystem) -> Exit {
+    let Some(request) = revision::read_request(root) else { return Exit::Success };
+    let outcome = Change::prepare(root, system, request).and_then(Change::carry_out);
     if let Err(error) = outcome {
         let reason = limit_text(&error.to_string());
-        report_step(&root, &format!("settings: rolled back: {reason}"), StepOutcome::Failed, Duration::ZERO);
+        system.report_step(&format!("settings: rolled back: {reason}"), StepOutcome::Failed, Duration::ZERO);
         warn!("{reason}");
-        if let Err(error) = revision::update_record(&root, |record| record.conclude(StepProgress::Failed(reason))) {
+        if let Err(error) = revision::update_record(root, |record| record.conclude(StepProgress::Failed(reason))) {
             warn!("{error}");
         }
     }
@@ -71,6 +79,7 @@ pub fn run(_: &Args) -> Exit {
 
 struct Change<'a> {
     root: &'a SystemRoot,
+    system: &'a dyn SettingsSystem,
     request: ChangeRequest,
     /// The node as it was when this program started.
     this_node: ThisNode,
@@ -78,9 +87,13 @@ struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    fn prepare(root: &'a SystemRoot, request: ChangeRequest) -> Result<Self, HostError> {
+    fn prepare(
+        root: &'a SystemRoot,
+        system: &'a dyn SettingsSystem,
+        request: ChangeRequest,
+    ) -> Result<Self, HostError> {
         let this_node = ThisNode::load(root)?;
-        Ok(Change { root, request, own: revision::keep_own_settings(root, &this_node.settings)?, this_node })
+        Ok(Change { root, system, request, own: revision::keep_own_settings(root, &this_node.settings)?, this_node })
     }
 
     /// Returns the settings that an overlay gives the running node, and the keys that wait for a boot.
@@ -125,7 +138,7 @@ impl<'a> Change<'a> {
             record.conclude(StepProgress::Done);
             record.rejected.clear();
         })?;
-        report_step(self.root, &format!("settings: committed: {reason}{waiting}"), StepOutcome::Done, Duration::ZERO);
+        self.system.report_step(&format!("settings: committed: {reason}{waiting}"), StepOutcome::Done, Duration::ZERO);
         Ok(())
     }
 
@@ -136,27 +149,29 @@ impl<'a> Change<'a> {
         let _lock = self.await_turn(&restarts)?;
         if !needs_trial(running, wanted) {
             self.commit(pending, "no program has other files")?;
-            return switch::switch_settings(self.root, &self.this_node, (running, wanted), false);
+            return self.system.switch_settings(&self.this_node, (running, wanted), false);
         }
         self.check_beforehand(wanted)?;
         self.announce("observing which health checks pass before the change");
-        let baseline = Baseline::observe(self.root, &restarts)?;
+        let mut watched = WatchedSettings::before_change(self, &restarts)?;
         if restarts.contains("etcd") {
             etcd::hand_over_leadership(self.root, &self.this_node);
         }
         self.announce("rendering the files, and restarting their readers");
-        report_step(self.root, "settings: the trial begins", StepOutcome::Done, Duration::ZERO);
-        let start = clock::monotonic();
-        let tried = switch::switch_settings(self.root, &self.this_node, (running, wanted), false).and_then(|()| {
-            report_step(self.root, "settings: applied", StepOutcome::Done, clock::monotonic() - start);
-            match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
+        self.system.report_step("settings: the trial begins", StepOutcome::Done, Duration::ZERO);
+        let start = self.system.now();
+        let tried = self.system.switch_settings(&self.this_node, (running, wanted), false).and_then(|()| {
+            self.system.report_step("settings: applied", StepOutcome::Done, self.system.now() - start);
+            match watched.watch()? {
                 TrialOutcome::Passed(reason) => self.commit(pending, &reason),
-                TrialOutcome::Failed(reason) | TrialOutcome::Unclear(reason) => Err(HostError::unexpected(reason)),
+                TrialOutcome::Failed(Failure { reason, .. }) | TrialOutcome::Unclear { reason, .. } => {
+                    Err(HostError::unexpected(reason))
+                }
             }
         });
         if tried.is_err() {
             self.go_back(wanted, running)?;
-            baseline.await_recovery(self.root, &self.request.options);
+            watched.await_recovery();
         }
         tried
     }
@@ -208,7 +223,7 @@ impl<'a> Change<'a> {
         }
         self.announce("asking mirrors and proxies");
         let broken = check_servers(self.root, running);
-        let is_excused = |check: &str| broken.iter().any(|before| before.check == check && !before.pass);
+        let is_excused = |check: &CheckId| broken.iter().any(|before| before.check == *check && !before.pass);
         let checked = wait::wait_until("mirrors and proxies", SERVER_TIMEOUT, Duration::from_secs(2), || {
             let failure = check_servers(self.root, wanted).into_iter().find(|it| !it.pass && !is_excused(&it.check));
             failure.map_or(Ok(()), |failure| Err(format!("the {} fails: {}", failure.check, failure.observed)))
@@ -221,27 +236,25 @@ impl<'a> Change<'a> {
         self.announce("going back to the last good settings");
         // A control plane that joins may have got its vote, and with it further static pods.
         let this_node = ThisNode::load(self.root).unwrap_or_else(|_| self.this_node.clone());
-        let switch =
-            |_| switch::switch_settings(self.root, &this_node, (from, to), true).inspect_err(|it| warn!("{it}"));
+        let switch = |_| self.system.switch_settings(&this_node, (from, to), true).inspect_err(|it| warn!("{it}"));
         if (0..RETURN_ATTEMPTS).map(switch).any(|result| result.is_ok()) {
             return Ok(());
         }
-        maintenance::stop_machine(self.root, "reboot")
+        self.system.reboot()
     }
 
     fn judge_boot(&self) -> Result<(), HostError> {
         let _lock = lock_maintenance(self.root).ok();
         let record = revision::read_record(self.root)?;
-        let baseline = Baseline::of_booted_node(&self.this_node, record.pending.is_some());
-        let (reason, is_at_fault) =
-            match baseline.watch_trial(self.root, &self.request.options, |text| self.announce(text))? {
-                TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
-                // No value that waits for a boot disturbs the surroundings, so the next boot tries again.
-                TrialOutcome::Unclear(_) if record.pending.is_some() => return Ok(()),
-                // A new machine does without the revision, until a lease gives it another trial.
-                TrialOutcome::Unclear(reason) => (reason, false),
-                TrialOutcome::Failed(reason) => (reason, true),
-            };
+        let mut watched = WatchedSettings::after_boot(self, record.pending.is_some());
+        let (reason, is_at_fault) = match watched.watch()? {
+            TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
+            // No value that waits for a boot disturbs the surroundings, so the next boot tries again.
+            TrialOutcome::Unclear { .. } if record.pending.is_some() => return Ok(()),
+            // A new machine does without the revision, until a lease gives it another trial.
+            TrialOutcome::Unclear { reason, .. } => (reason, false),
+            TrialOutcome::Failed(failure) => (failure.reason, true),
+        };
         let fallback = record.pending.map_or(record.overlay, |pending| pending.fallback);
         let (settings, pending) = self.build_settings(&fallback)?;
         let stored = revision::update_record(self.root, |record| {
@@ -252,7 +265,7 @@ impl<'a> Change<'a> {
         });
         match stored.is_err() || pending.is_empty() {
             true => self.go_back(&self.this_node.settings, &settings)?,
-            false => maintenance::stop_machine(self.root, "reboot")?,
+            false => self.system.reboot()?,
         }
         Err(HostError::unexpected(reason))
     }
@@ -270,7 +283,7 @@ impl<'a> Change<'a> {
         let store = || revision::update_record(self.root, take_back).map_err(|error| error.to_string());
         let is_stored = store().is_ok();
         self.go_back(from, to)?;
-        report_step(self.root, "settings: rolled back by an admin", StepOutcome::Done, Duration::ZERO);
+        self.system.report_step("settings: rolled back by an admin", StepOutcome::Done, Duration::ZERO);
         if !is_stored {
             wait::wait_until("the return to be stored", STORE_TIMEOUT, Duration::from_secs(5), || {
                 store().inspect_err(|error| self.announce(&format!("gone back, but only until a reboot: {error}")))

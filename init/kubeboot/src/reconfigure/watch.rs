@@ -1,36 +1,30 @@
-//! The trial of settings: that of a release ([`Trial`]), with the checks that they are in effect.
+//! What a trial of settings observes beyond that of a release: that their readers have restarted, and that they are in
+//! effect.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
-use model::health::{self, HealthCheckResult};
-use model::upgrade::UpgradeOptions;
-use model::upgrade::checks::{ReleaseProcess, find_failures};
+use model::check::CheckId;
+use model::health::{HealthCheckResult, passes};
+use model::upgrade::checks::ReleaseProcess;
 use model::upgrade::swap::list_programs;
 use model::upgrade::trial::{Observation, Trial, TrialOutcome};
 use tracing::warn;
 
-use crate::node::ThisNode;
+use crate::reconfigure::Change;
 use crate::sys::error::HostError;
-use crate::sys::root::SystemRoot;
-use crate::sys::{clock, wait};
-use crate::upgrade::observer::{NO_ROOM, TrialObserver};
+use crate::upgrade::observer::TrialObserver;
 use crate::upgrade::processes::list_release_processes;
-use crate::upgrade::settings::checks::{check_effects, check_restart};
+use crate::upgrade::trial::{Baseline, Candidate, compare_with_baseline, observe_baseline, watch_trial};
 
-const NEW_POD: &str = "new-pod";
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a check must fail before a trial to count as broken before.
-const BASELINE_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long a healthy node may take to put a setting into effect. The API server asks an issuer every 10 s.
-const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
 /// The programs that don't exit for lack of an API server.
 const INDEPENDENT_PROGRAMS: [&str; 5] = ["containerd", "kubelet", "kube-proxy", "etcd", "kube-apiserver"];
 
-/// What a trial compares the node with.
-#[derive(Default)]
-pub(super) struct Baseline {
-    passing: BTreeSet<String>,
+/// Settings on trial, and what the node is compared with.
+pub(super) struct WatchedSettings<'a> {
+    change: &'a Change<'a>,
+    baseline: BTreeSet<CheckId>,
     /// The settings that were not in effect before, and why. They count again once that has changed.
     ineffective: Vec<HealthCheckResult>,
     /// The programs that must start again, and the processes from before.
@@ -41,113 +35,86 @@ pub(super) struct Baseline {
     is_only_about_kubelet: bool,
 }
 
-impl Baseline {
-    pub(super) fn observe(root: &SystemRoot, restarts: &BTreeSet<&str>) -> Result<Self, HostError> {
-        let (mut observer, mut passing, start) = (TrialObserver::new(root)?, BTreeSet::new(), clock::monotonic());
-        observer.distrusts_crashing_pods = true;
-        loop {
-            let results = observer.run_checks();
-            passing.extend(results.iter().filter(|result| result.pass).map(|result| result.check.clone()));
-            if health::all_pass(&results) || clock::monotonic() - start >= BASELINE_TIMEOUT {
-                break;
-            }
-            wait::sleep(CHECK_INTERVAL);
-        }
-        let mut ineffective = check_effects(root, &observer.this_node);
-        ineffective.retain(|result| !result.pass);
-        let mut programs = list_programs(&observer.this_node.expected_state(String::new()));
-        programs.retain(|program| restarts.contains(program));
-        Ok(Baseline {
-            passing,
-            ineffective,
-            restarts: programs,
-            processes: list_release_processes(root),
-            ..Baseline::default()
-        })
+impl<'a> WatchedSettings<'a> {
+    /// Observes the node before the change.
+    pub(super) fn before_change(change: &'a Change<'a>, restarts: &BTreeSet<&str>) -> Result<Self, HostError> {
+        let baseline = observe_checks(change, None)?.select(true);
+        let mut watched = Self::new(change, baseline);
+        watched.ineffective = change.system.check_effects(&change.this_node);
+        watched.restarts = list_programs(&change.this_node.expected_state(String::new()));
+        watched.restarts.retain(|program| restarts.contains(program));
+        Ok(WatchedSettings { processes: list_release_processes(change.root), ..watched })
     }
 
     /// What must work on any node that has just booted. It is Ready, and starts pods, only with a network plugin.
-    pub(super) fn of_booted_node(this_node: &ThisNode, is_only_about_kubelet: bool) -> Self {
-        let expected = this_node.expected_state(String::new());
-        let programs = list_programs(&expected).into_iter().map(|program| format!("program/{program}"));
-        let checks = if expected.has_flannel { &["api", "kubelet", NEW_POD][..] } else { &["api"] };
-        let checks = checks.iter().copied().map(str::to_owned);
-        Baseline {
-            passing: programs.chain(checks).collect(),
-            is_after_boot: true,
-            is_only_about_kubelet,
-            ..Baseline::default()
-        }
+    pub(super) fn after_boot(change: &'a Change<'a>, is_only_about_kubelet: bool) -> Self {
+        let expected = change.this_node.expected_state(String::new());
+        let programs = list_programs(&expected).into_iter().map(CheckId::program);
+        let with_network = [CheckId::Kubelet, CheckId::NewPod].into_iter().filter(|_| expected.has_flannel);
+        let baseline = programs.chain([CheckId::Api]).chain(with_network).collect();
+        WatchedSettings { is_after_boot: true, is_only_about_kubelet, ..Self::new(change, baseline) }
     }
 
-    fn observe_node(&self, root: &SystemRoot, observer: &mut TrialObserver) -> Observation {
-        let (results, processes) = (observer.run_checks(), list_release_processes(root));
-        let restarted = self.restarts.iter().map(|program| check_restart(root, program, [&self.processes, &processes]));
-        let mut failures: Vec<_> =
-            restarted.filter(|result| !result.pass).chain(find_failures(&self.passing, &results)).collect();
-        // A revision may disable CoreDNS.
-        let has_dns = observer.this_node.expected_state(String::new()).dns_name.is_some();
-        failures.retain(|failure| has_dns || !["dns", "pod-network"].contains(&failure.check.as_str()));
-        // After a boot, the node's own pods may have filled it.
-        failures.retain(|failure| !(self.is_after_boot && failure.check == NEW_POD && failure.observed == NO_ROOM));
-        let has_api = results.iter().any(|result| result.check == "api" && result.pass);
-        let mut crashes = observer.collect_crashes();
-        crashes.retain(|crash| {
-            let program = crash.program.as_str();
-            (self.restarts.contains(&program) || self.passing.contains(&format!("program/{program}")))
-                && program != "coredns"
-                && (has_api || INDEPENDENT_PROGRAMS.contains(&program))
-        });
-        Observation { failures, crashes, disturbance: None }
+    fn new(change: &'a Change<'a>, baseline: BTreeSet<CheckId>) -> Self {
+        let (ineffective, restarts, processes, is_after_boot, is_only_about_kubelet) = Default::default();
+        WatchedSettings { change, baseline, ineffective, restarts, processes, is_after_boot, is_only_about_kubelet }
     }
 
     /// Watches the settings that are in effect now, until there is an outcome.
-    pub(super) fn watch_trial(
-        &self,
-        root: &SystemRoot,
-        options: &UpgradeOptions,
-        announce: impl Fn(&str),
-    ) -> Result<TrialOutcome, HostError> {
-        let (mut observer, mut trial, start) = (TrialObserver::new(root)?, Trial::new(options), clock::monotonic());
-        let mut ineffective_since = None;
-        loop {
-            let mut seen = self.observe_node(root, &mut observer);
-            let is_healthy = seen.failures.is_empty();
-            if is_healthy {
-                seen.failures = check_effects(root, &observer.this_node);
-                seen.failures.retain(|result| !result.pass && !self.ineffective.contains(result));
-                seen.failures.retain(|result| !self.is_only_about_kubelet || result.check == "kubelet.config");
-            }
-            let (now, problem) = (clock::monotonic() - start, seen.describe_problem());
-            ineffective_since = (is_healthy && !seen.failures.is_empty()).then(|| ineffective_since.unwrap_or(now));
-            if let Some((_, problem)) =
-                ineffective_since.filter(|since| now - *since >= EFFECT_TIMEOUT).zip(problem.clone())
-            {
-                return Ok(TrialOutcome::Failed(problem));
-            }
-            seen.disturbance = problem.as_ref().and_then(|_| observer.find_disturbance());
-            if let Some(outcome) = trial.judge(now, &seen) {
-                return Ok(outcome);
-            }
-            let state =
-                problem.map_or("all health checks pass".to_owned(), |problem| format!("waiting, because {problem}"));
-            announce(&format!("on trial: {state}"));
-            wait::sleep(CHECK_INTERVAL);
-        }
+    pub(super) fn watch(&mut self) -> Result<TrialOutcome, HostError> {
+        let Change { root, system, request, .. } = self.change;
+        watch_trial(*system, TrialObserver::new(root)?, Trial::new(&request.options), self)
+            .ok_or_else(|| HostError::unexpected("the trial was ended"))
     }
 
     /// Waits until the node is as healthy as before the trial, so that the next revision finds it so.
-    pub(super) fn await_recovery(&self, root: &SystemRoot, options: &UpgradeOptions) {
-        let recovered = TrialObserver::new(root).and_then(|mut observer| {
-            let timeout = Duration::from_secs(options.timeout.into());
-            Ok(wait::wait_until("the node to be healthy again", timeout, CHECK_INTERVAL, || {
-                find_failures(&self.passing, &observer.run_checks())
-                    .pop()
-                    .map_or(Ok(()), |failure| Err(failure.observed))
-            })?)
-        });
-        if let Err(error) = recovered {
-            warn!("{error}");
+    pub(super) fn await_recovery(&self) {
+        match observe_checks(self.change, Some(&self.baseline)) {
+            Ok(now) => now.missed.iter().for_each(|it| warn!("the check {} still fails: {}", it.check, it.observed)),
+            Err(error) => warn!("{error}"),
         }
+    }
+}
+
+/// No disturbance ends the wait, because other settings may be its cure.
+fn observe_checks(change: &Change<'_>, earlier: Option<&BTreeSet<CheckId>>) -> Result<Baseline, HostError> {
+    let (observer, options) = (&mut TrialObserver::new(change.root)?, &change.request.options);
+    let Ok(baseline) = observe_baseline(change.system, observer, options, earlier, |_, _| Ok::<_, Infallible>(true));
+    Ok(baseline)
+}
+
+impl Candidate for WatchedSettings<'_> {
+    fn observe(&mut self, observer: &mut TrialObserver, _: Duration) -> Option<Observation> {
+        let Change { root, system, .. } = self.change;
+        let (checked, processes) = (system.run_checks(observer), list_release_processes(root));
+        // A program that restarts must run afterwards, even if it was down before.
+        let restarted =
+            self.restarts.iter().map(|program| system.check_restart(program, [&self.processes, &processes]));
+        let results: Vec<_> = restarted.chain(checked).collect();
+        let mut required = self.baseline.clone();
+        required.extend(self.restarts.iter().copied().map(CheckId::program));
+        // A revision may disable CoreDNS. After a boot, the node's own pods may have filled it.
+        let has_dns = observer.this_node.expected_state(String::new()).dns_name.is_some();
+        required.retain(|check| match check {
+            CheckId::Dns | CheckId::PodNetwork => has_dns,
+            CheckId::NewPod => !(self.is_after_boot && observer.lacks_room),
+            _ => true,
+        });
+        let mut seen = compare_with_baseline(*system, observer, &required, &results);
+        seen.crashes.retain(|crash| match crash.program.as_str() {
+            "kubeboot" | "coredns" => false,
+            program => passes(&results, &CheckId::Api) || INDEPENDENT_PROGRAMS.contains(&program),
+        });
+        if seen.failures.is_empty() {
+            seen.failures = system.check_effects(&observer.this_node);
+            seen.failures.retain(|result| !result.pass && !self.ineffective.contains(result));
+            seen.failures.retain(|result| !self.is_only_about_kubelet || result.check == CheckId::KubeletConfig);
+            seen.lacks_effect = !seen.failures.is_empty();
+        }
+        Some(seen)
+    }
+
+    fn announce(&mut self, state: &str) {
+        self.change.announce(&format!("on trial: {state}"));
     }
 }

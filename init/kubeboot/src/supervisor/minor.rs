@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use model::check::Failure;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::release::ReleaseManifest;
 use model::slots::minor::{MinorStep, MinorUpgrade};
@@ -33,8 +34,7 @@ impl Supervisor {
             return self.end_minor_step(slot, manifest, Some(LEASE_LOST.to_owned()));
         }
         // The release's own trial may be days ago.
-        let mut passes = self.observe_baseline(&mut observer, content, None)?;
-        passes.retain(|_, pass| *pass);
+        let passing = self.observe_baseline(&mut observer, content, None)?.select(true);
         drop(observer.probe_pod.take());
         let lock = staging::lock_maintenance(&self.root)?;
         if requested == MinorStep::Complete
@@ -47,7 +47,7 @@ impl Supervisor {
         }
         let last_snapshot = snapshots::list_snapshots(&self.root).pop().and_then(|it| parse_snapshot_number(&it.name));
         let slots = slot_table::update_slots(&self.root, |slots| {
-            slots.slots.entry(slot).and_modify(|content| content.baseline = Some(passes.into_keys().collect()));
+            slots.slots.entry(slot).and_modify(|content| content.baseline = Some(passing));
             slots.finish_minor_upgrade(slot, manifest.lowest_allowed, last_snapshot.unwrap_or_default())
         })?;
         // The new kubelet is on trial: the table on disk keeps the old one until the checks have passed.
@@ -67,9 +67,9 @@ impl Supervisor {
     }
 
     fn watch_minor_step(&mut self, content: &SlotContent, steps: Vec<SwapStep>) -> Result<Option<String>, HostError> {
-        Ok(match self.watch_checks(content, steps)? {
+        Ok(match self.watch_checks(content, steps, None)? {
             Some(TrialOutcome::Passed(_)) => None,
-            Some(TrialOutcome::Failed(reason) | TrialOutcome::Unclear(reason)) => Some(reason),
+            Some(TrialOutcome::Failed(Failure { reason, .. }) | TrialOutcome::Unclear { reason, .. }) => Some(reason),
             None => Some("the release was left meanwhile".to_owned()),
         })
     }
@@ -90,8 +90,10 @@ impl Supervisor {
             Ok(())
         })?;
         match problem {
-            None => self.system.report_step(step.to_owned(), StepOutcome::Done, Duration::ZERO),
-            Some(problem) => self.system.report_step(format!("{step}: {problem}"), StepOutcome::Failed, Duration::ZERO),
+            None => self.system.report_step(step, StepOutcome::Done, Duration::ZERO),
+            Some(problem) => {
+                self.system.report_step(&format!("{step}: {problem}"), StepOutcome::Failed, Duration::ZERO)
+            }
         }
         Ok(())
     }

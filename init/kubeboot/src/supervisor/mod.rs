@@ -10,13 +10,16 @@ pub mod render;
 mod swap;
 mod system;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod trial;
+mod verdict;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
+use model::check::Failure;
 use model::console_text::LastMessage;
 use model::exit::Exit;
 use model::paths;
@@ -32,10 +35,12 @@ use crate::cluster::maintenance;
 use crate::node;
 use crate::release::release_store::{ReleaseStore, StoredRelease};
 use crate::release::{release_mount, releases, slot_table};
-use crate::supervisor::system::{RealSystem, System};
+use crate::supervisor::system::System;
+use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::upgrade::supervisor_channel::{self, WakeSocket};
+use crate::upgrade::trial::RealSystem;
 use crate::upgrade::{probe_pod, processes};
 
 /// The pause while there is nothing to do. A request ends it.
@@ -50,14 +55,14 @@ pub struct Args {}
 
 pub fn run(_: &Args) -> Exit {
     let root = SystemRoot::host();
-    let Err(error) = Supervisor::new(root.clone(), Box::new(RealSystem { root })).and_then(Supervisor::run);
+    let Err(error) = Supervisor::new(root.clone(), Rc::new(RealSystem { root })).and_then(Supervisor::run);
     error!("{error}");
     Exit::Failure
 }
 
 struct Supervisor {
     root: SystemRoot,
-    system: Box<dyn System>,
+    system: Rc<dyn System>,
     store: ReleaseStore,
     progress: UpgradeProgress,
     last_scrub: Duration,
@@ -73,12 +78,12 @@ struct Supervisor {
     swap_back: Duration,
     /// How often in a row a repeated trial has waited in vain for the node's earlier health.
     vain_waits: u32,
-    /// When the machine booted by its clock since that was last set, and how often the boot had been repeated by then.
+    /// The machine's boot time after the last step of the clock, and the count of the boot's restarts at that step.
     last_clock_step: (u64, u32),
 }
 
 impl Supervisor {
-    fn new(root: SystemRoot, system: Box<dyn System>) -> Result<Self, HostError> {
+    fn new(root: SystemRoot, system: Rc<dyn System>) -> Result<Self, HostError> {
         let (store, progress) = (ReleaseStore::open(&root)?, supervisor_channel::read_progress(&root));
         Ok(Supervisor {
             root,
@@ -207,12 +212,17 @@ impl Supervisor {
         slot_table::record_event(&self.root, release, event, reason).inspect(|slots| self.report_last_change(slots))
     }
 
+    fn record_failure(&self, release: (Slot, Digest), event: SlotEvent, failure: &Failure) -> Result<(), HostError> {
+        let apply = |slots: &mut Slots| slots.apply_failure(release, event, failure, clock::unix_seconds());
+        slot_table::update_slots(&self.root, apply).map(|slots| self.report_last_change(&slots))
+    }
+
     /// Shows the latest entry of the history on the console and the report channel.
     fn report_last_change(&self, slots: &Slots) {
         let Some(entry) = slots.history.last() else { return };
         let fix = suggest_fix(entry.state).map(|fix| format!(". Fix: {fix}")).unwrap_or_default();
         let is_progress = matches!(entry.state, SlotState::NextBoot | SlotState::Trial | SlotState::Committed);
         let outcome = if is_progress { StepOutcome::Done } else { StepOutcome::Failed };
-        self.system.report_step(format!("{entry}{fix}"), outcome, Duration::ZERO);
+        self.system.report_step(&format!("{entry}{fix}"), outcome, Duration::ZERO);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use model::check::{Failure, FailureCause};
 use model::slots::{Slot, SlotContent, SlotEvent, Slots};
 use model::upgrade::os_image::{BOOT_TRIES, BootEntry, OsImageTask};
 
@@ -30,7 +31,11 @@ impl Supervisor {
                 }
             },
         };
-        self.record_event((Slot::Os, content.digest), event, &reason).map(drop)
+        let image = (Slot::Os, content.digest);
+        match event {
+            SlotEvent::Fail => self.record_failure(image, event, &Failure { cause: FailureCause::Boot, reason }),
+            _ => self.record_event(image, event, &reason).map(drop),
+        }
     }
 
     pub(super) fn leave_os_image(&mut self, content: &SlotContent) -> Result<(), HostError> {

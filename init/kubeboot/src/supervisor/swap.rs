@@ -125,7 +125,7 @@ impl Supervisor {
             let start = self.system.now();
             self.announce(step);
             self.system.run_swap_step(step, self.is_minor_step)?;
-            self.system.report_step(step.to_string(), StepOutcome::Done, self.system.now() - start);
+            self.system.report_step(&step.to_string(), StepOutcome::Done, self.system.now() - start);
             steps.remove(0);
         }
         self.progress.is_swapping = false;

@@ -1,14 +1,13 @@
-//! What the supervisor needs besides files: the clock, systemd, mounts and the cluster. Tests replace it.
+//! What the supervisor needs besides files and a trial: systemd, mounts and the cluster. Tests replace it.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use model::check::CheckId;
 use model::etcd::snapshots::SnapshotKind;
-use model::health::{self, HealthCheckResult};
+use model::health;
 use model::slots::UnusableReleaseError;
-use model::timeline::StepOutcome;
 use model::upgrade::UpgradeOptions;
-use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::SwapStep;
 use model::upgrade::trial::Crash;
 use protocol::admin::AbortError;
@@ -17,34 +16,23 @@ use crate::cluster::health_checks::HealthObserver;
 use crate::cluster::maintenance;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::etcd::{self, snapshots};
-use crate::machine::steps::report_step;
 use crate::node::ThisNode;
 use crate::release::release_mount;
 use crate::release::release_store::StoredRelease;
 use crate::supervisor::swap;
 use crate::sys::error::HostError;
-use crate::sys::root::SystemRoot;
-use crate::sys::{clock, systemd, wait};
+use crate::sys::{systemd, wait};
 use crate::upgrade::cluster::store::is_lease_lost;
 use crate::upgrade::observer::{TrialObserver, read_last_message};
+use crate::upgrade::trial::{RealSystem, TrialSystem};
 
 pub(super) type KeepAlive<'a> = &'a mut dyn FnMut() -> Result<(), AbortError>;
 
-pub(super) trait System {
-    /// Returns the monotonic time.
-    fn now(&self) -> Duration;
-    fn sleep(&self, pause: Duration);
+pub(super) trait System: TrialSystem {
     /// Returns when the machine booted according to its clock.
     fn read_boot_time(&self) -> u64;
-    /// Shows a step on the console and the report channel.
-    fn report_step(&self, step: String, outcome: StepOutcome, took: Duration);
-
-    fn find_disturbance(&self, observer: &TrialObserver) -> Option<Disturbance>;
-    fn run_checks(&self, observer: &mut TrialObserver) -> Vec<HealthCheckResult>;
-    fn collect_crashes(&self, observer: &mut TrialObserver) -> Vec<Crash>;
     /// Waits until the health checks of a boot pass, or the surroundings are disturbed.
     fn await_health(&self, observer: &TrialObserver, timeout: Duration) -> Result<(), HostError>;
-    fn is_booting(&self) -> bool;
     /// Returns the `ActiveState` of the unit `kubeboot`, and how often systemd has restarted it.
     fn read_boot_state(&self) -> Result<(Option<String>, u32), HostError>;
     fn read_last_boot_message(&self) -> String;
@@ -60,40 +48,11 @@ pub(super) trait System {
     fn mount_release(&self, release: &StoredRelease) -> Result<PathBuf, UnusableReleaseError>;
     fn has_verity_error(&self) -> bool;
     fn run_swap_step(&self, step: SwapStep, is_minor_step: bool) -> Result<(), Crash>;
-    fn reboot(&self) -> Result<(), HostError>;
-}
-
-pub(super) struct RealSystem {
-    pub(super) root: SystemRoot,
 }
 
 impl System for RealSystem {
     fn read_boot_time(&self) -> u64 {
         crate::upgrade::surroundings::read_boot_time()
-    }
-
-    fn now(&self) -> Duration {
-        clock::monotonic()
-    }
-
-    fn sleep(&self, pause: Duration) {
-        wait::sleep(pause);
-    }
-
-    fn report_step(&self, step: String, outcome: StepOutcome, took: Duration) {
-        report_step(&self.root, &step, outcome, took);
-    }
-
-    fn find_disturbance(&self, observer: &TrialObserver) -> Option<Disturbance> {
-        observer.find_disturbance()
-    }
-
-    fn run_checks(&self, observer: &mut TrialObserver) -> Vec<HealthCheckResult> {
-        observer.run_checks()
-    }
-
-    fn collect_crashes(&self, observer: &mut TrialObserver) -> Vec<Crash> {
-        observer.collect_crashes()
     }
 
     fn await_health(&self, observer: &TrialObserver, timeout: Duration) -> Result<(), HostError> {
@@ -104,14 +63,10 @@ impl System for RealSystem {
             }
             health.observe_for_trial();
             let results = health::evaluate_checks(health.expected(), health.observed());
-            let failure = results.into_iter().find(|result| !result.pass && result.check != "system-pods");
+            let failure = results.into_iter().find(|result| !result.pass && result.check != CheckId::SystemPods);
             failure.map_or(Ok(()), |failure| Err(failure.observed))
         });
         Ok(recovered?)
-    }
-
-    fn is_booting(&self) -> bool {
-        ["kubeboot", "kubeboot-health"].into_iter().any(systemd::is_unit_starting)
     }
 
     fn read_boot_state(&self) -> Result<(Option<String>, u32), HostError> {
@@ -156,9 +111,5 @@ impl System for RealSystem {
 
     fn run_swap_step(&self, step: SwapStep, is_minor_step: bool) -> Result<(), Crash> {
         swap::run_step(&self.root, step, is_minor_step).map_err(|error| swap::describe_failure(step, &error))
-    }
-
-    fn reboot(&self) -> Result<(), HostError> {
-        maintenance::stop_machine(&self.root, "reboot")
     }
 }

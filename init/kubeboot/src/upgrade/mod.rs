@@ -12,3 +12,4 @@ mod scheduled_pod;
 pub mod settings;
 pub mod supervisor_channel;
 pub mod surroundings;
+pub mod trial;

@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use model::health::{self, HealthCheckResult};
+use model::check::CheckId;
+use model::health::{self, HealthCheckResult, Outcome};
 use model::kubernetes::kubelet;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::paths;
@@ -27,8 +28,6 @@ use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::scheduled_pod::ScheduledPod;
 use crate::upgrade::surroundings;
 
-/// What the check `new-pod` says if it can't run.
-pub const NO_ROOM: &str = "the node has no room for the probe pod";
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Observes the node under one release.
@@ -42,6 +41,8 @@ pub struct TrialObserver {
     scheduled_pod: ScheduledPod,
     /// How many pods must still fit on the node for the probe pod to start.
     pub needed_room: usize,
+    /// Whether the probe pod was left out for lack of room, at the last observation.
+    pub lacks_room: bool,
     /// Whether a ready pod fails its check if it has just restarted again.
     pub distrusts_crashing_pods: bool,
     has_admin_api_answered: bool,
@@ -63,6 +64,7 @@ impl TrialObserver {
             probe_pod: None,
             scheduled_pod: ScheduledPod::default(),
             needed_room: 2,
+            lacks_room: false,
             distrusts_crashing_pods: false,
             has_admin_api_answered: false,
             boot_check: None,
@@ -77,6 +79,7 @@ impl TrialObserver {
 
     /// Runs every check anew. Causes come before their consequences.
     pub fn run_checks(&mut self) -> Vec<HealthCheckResult> {
+        self.lacks_room = false;
         let processes = list_release_processes(&self.root);
         let mut results: Vec<_> = self.programs.iter().map(|program| check_program(program, &processes)).collect();
         if !files::exists(&self.root.path(paths::EFFECTIVE_SETTINGS)) {
@@ -84,11 +87,11 @@ impl TrialObserver {
         }
         // The previous release's agent must not answer for this one.
         if check_program("kubeboot-agent", &processes).pass {
-            results.push(HealthCheckResult::new("admin-api", self.check_admin_api()));
+            results.push(HealthCheckResult::new(CheckId::AdminApi, self.check_admin_api()));
         }
         results.extend(self.run_node_checks(&processes));
         results.push(check_program("coredns", &processes));
-        results.push(HealthCheckResult::new("next-boot", self.check_next_boot()));
+        results.push(HealthCheckResult::new(CheckId::NextBoot, self.check_next_boot()));
         results
     }
 
@@ -96,11 +99,11 @@ impl TrialObserver {
         let mut observer = match self.health.take().map_or_else(|| HealthObserver::new(&self.root, &self.this_node), Ok)
         {
             Ok(observer) => observer,
-            Err(error) => return vec![HealthCheckResult::new("api", Err(error.to_string()))],
+            Err(error) => return vec![HealthCheckResult::new(CheckId::Api, Err(error))],
         };
         observer.observe_for_trial();
         let mut results = health::evaluate_checks(observer.expected(), observer.observed());
-        results.retain(|result| result.check != "system-pods");
+        results.retain(|result| result.check != CheckId::SystemPods);
         // Without an answer the observer is dropped, so that the next one reads a renewed certificate.
         let Some(Ok(pods)) = &observer.observed().pods else { return results };
         // On a full node, the kubelet would evict a user's pod to make room for the probe pod.
@@ -108,8 +111,9 @@ impl TrialObserver {
         if self.probe_pod.is_none() && has_room {
             self.probe_pod = ProbePod::start(&self.root, &self.this_node.settings).ok();
         }
-        if self.probe_pod.is_none() {
-            results.push(HealthCheckResult::new("new-pod", Err(NO_ROOM.to_owned())));
+        self.lacks_room = self.probe_pod.is_none();
+        if self.lacks_room {
+            results.push(HealthCheckResult::new(CheckId::NewPod, Err("the node has no room for the probe pod")));
         }
         // A user's own network plugin is not part of the release.
         results.extend(
@@ -117,7 +121,7 @@ impl TrialObserver {
         );
         if self.probe_pod.is_some() {
             let result = self.scheduled_pod.run_check(observer.api(), &self.this_node.node.name);
-            results.extend(result.map(|result| HealthCheckResult::new(model::upgrade::scheduled_pod::CHECK, result)));
+            results.extend(result.map(|result| HealthCheckResult::new(CheckId::ScheduledPod, result)));
         }
         results.extend(check_workloads(pods, self.distrusts_crashing_pods.then(clock::unix_seconds)));
         self.health = Some(observer);
@@ -125,7 +129,7 @@ impl TrialObserver {
     }
 
     /// Connects only until it has succeeded, because the agent logs and limits connections that prove nothing.
-    fn check_admin_api(&mut self) -> Result<String, String> {
+    fn check_admin_api(&mut self) -> Outcome {
         let address = (self.this_node.node.address, protocol::enrolment::PORT).into();
         if !self.has_admin_api_answered {
             let config = tls::build_client_config().map_err(|error| error.to_string())?;
@@ -137,7 +141,7 @@ impl TrialObserver {
     }
 
     /// A live swap runs no boot. `kubeboot plan` takes a boot's path up to its first change.
-    fn check_next_boot(&mut self) -> Result<String, String> {
+    fn check_next_boot(&mut self) -> Outcome {
         if self.boot_check.is_none() {
             let program = format!("{}/bin/kubeboot", paths::RELEASE_MOUNT);
             process::run_program(&program, &["plan"], PROGRAM_TIMEOUT).map_err(|error| error.to_string())?;

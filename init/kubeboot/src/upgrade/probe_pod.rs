@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use model::check::CheckId;
 use model::health::{HealthCheckResult, ObservedPod};
 use model::hex::encode_hex;
 use model::paths;
@@ -36,9 +37,9 @@ pub fn serve_results(api: SocketAddr, dns: Option<SocketAddr>) -> io::Result<Inf
         if !client.local_addr().is_ok_and(|own| find_gateway(own.ip()) == peer.ip()) {
             continue;
         }
-        let mut results = vec![HealthCheckResult::new("service", check_port(api))];
+        let mut results = vec![HealthCheckResult::new(CheckId::Service, check_port(api))];
         let check_endpoints = |dns| (0..CONNECTIONS_PER_CHECK).try_fold(String::new(), |_, _| check_port(dns));
-        results.extend(dns.map(|dns| HealthCheckResult::new("pod-network", check_endpoints(dns))));
+        results.extend(dns.map(|dns| HealthCheckResult::new(CheckId::PodNetwork, check_endpoints(dns))));
         let _ = client.write_all(&serde_json::to_vec(&results)?);
     }
 }
@@ -111,7 +112,7 @@ impl ProbePod {
             false => Ok(Vec::new()),
         });
         let started = answer.as_ref().map(|_| format!("{} runs", self.name)).map_err(Clone::clone);
-        [vec![HealthCheckResult::new("new-pod", started)], answer.unwrap_or_default()].concat()
+        [vec![HealthCheckResult::new(CheckId::NewPod, started)], answer.unwrap_or_default()].concat()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The check of a trial that has a pod scheduled onto this node, and reads its log through the API server and the
 //! kubelet ([`model::upgrade::scheduled_pod`]).
 
+use model::health::Outcome;
 use model::node_removal::Pod;
 use model::upgrade::scheduled_pod::{DAEMON_SET_PATH, NODE_LABEL, PODS_PATH};
 use serde_json::{Value, json};
@@ -18,16 +19,16 @@ pub enum ScheduledPod {
 
 impl ScheduledPod {
     /// Takes the next step. Returns none if no control plane offers the DaemonSet.
-    pub fn run_check(&mut self, api: &ApiClient, node: &str) -> Option<Result<String, String>> {
+    pub fn run_check(&mut self, api: &ApiClient, node: &str) -> Option<Outcome> {
         if matches!(self, Self::NotRequested)
             && api.get(DAEMON_SET_PATH).is_err_and(|error| matches!(error.status(), Some(403 | 404)))
         {
             return None;
         }
-        Some(self.advance(api, node).unwrap_or_else(|error| Err(error.to_string())))
+        Some(self.advance(api, node).unwrap_or_else(|error| Err(error.to_string().into())))
     }
 
-    fn advance(&mut self, api: &ApiClient, node: &str) -> Result<Result<String, String>, ApiError> {
+    fn advance(&mut self, api: &ApiClient, node: &str) -> Result<Outcome, ApiError> {
         if let Self::Passed(observed) = self {
             return Ok(Ok(observed.clone()));
         }
@@ -38,12 +39,12 @@ impl ScheduledPod {
             earlier.iter().try_for_each(|pod| api.delete(&format!("{PODS_PATH}/{}", pod.name)).map(drop))?;
             set_label(api, node, "".into())?;
             *self = Self::Requested(earlier);
-            return Ok(Err("the pod was just requested".to_owned()));
+            return Ok(Err("the pod was just requested".into()));
         };
         let Some(Pod { name, .. }) = pods.find(|pod| !earlier.contains(pod)) else {
             // The agent removes a label that it takes for a leftover.
             set_label(api, node, "".into())?;
-            return Ok(Err("controller-manager and scheduler have put no pod of kubeboot-trial here".to_owned()));
+            return Ok(Err("controller-manager and scheduler have put no pod of kubeboot-trial here".into()));
         };
         match api.get_text(&format!("{PODS_PATH}/{name}/log"))? {
             // The program prints nothing. A kubelet that can't read the file sends its error in place of the log.
@@ -51,7 +52,7 @@ impl ScheduledPod {
             (status, body) => {
                 let message = body.parse::<Value>().ok().and_then(|it| it["message"].as_str().map(str::to_owned));
                 let message = model::console_text::limit_text(message.as_ref().unwrap_or(&body));
-                return Ok(Err(format!("the log of {name} is answered with {status}: {message}")));
+                return Ok(Err(format!("the log of {name} is answered with {status}: {message}").into()));
             }
         }
         let observed = format!("{name} was scheduled, and its log was read");

@@ -75,7 +75,7 @@ impl UpgradeConfig {
             "finish-after" => self.finish_after = Some(parse_seconds(value)?),
             "paused" => self.is_paused = value.parse().ok()?,
             "hold" => self.options.hold = limit()?,
-            "timeout" => self.options.timeout = limit()?,
+            "timeout" => self.options = self.options.with_timeout(Some(limit()?)),
             "drain-timeout" => self.options.drain_timeout = Some(limit()?),
             _ => return None,
         }

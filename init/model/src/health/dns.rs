@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use crate::health::Finding;
+
 /// Type A (RFC 1035).
 const TYPE_A: u16 = 1;
 /// Type AAAA (RFC 3596).
@@ -33,20 +35,20 @@ pub fn encode_query(id: u16, name: &str, server: IpAddr) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// The message is a response to another query, has an error code, or is no response.
-pub fn decode_response(id: u16, message: &[u8]) -> Result<Vec<IpAddr>, String> {
-    let truncated = || "expected a DNS response, found a truncated one".to_owned();
+pub fn decode_response(id: u16, message: &[u8]) -> Result<Vec<IpAddr>, Finding> {
+    let truncated = || "expected a DNS response, found a truncated one";
     let read_u16 = |offset: usize| {
         let bytes = message.get(offset..).and_then(<[u8]>::first_chunk::<2>);
         bytes.map(|bytes| u16::from_be_bytes(*bytes)).ok_or_else(truncated)
     };
     let flags = read_u16(2)?;
     if read_u16(0)? != id || flags & 0x8000 == 0 {
-        return Err("expected the response to this query, found another message".to_owned());
+        return Err("expected the response to this query, found another message".into());
     }
     match flags & 0x000f {
         0 => {}
-        3 => return Err("the name does not exist (NXDOMAIN)".to_owned()),
-        code => return Err(format!("the server answers with error code {code}")),
+        3 => return Err("the name does not exist (NXDOMAIN)".into()),
+        code => return Err(format!("the server answers with error code {code}").into()),
     }
     let (questions, answers) = (read_u16(4)?, read_u16(6)?);
     let mut offset = 12;

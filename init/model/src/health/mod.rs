@@ -16,6 +16,8 @@ pub use observed::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::check::CheckId;
+
 /// What this node should report when it runs this release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpectedState {
@@ -35,11 +37,32 @@ pub struct ExpectedState {
     pub dns_name: Option<String>,
 }
 
+/// What a failing check has observed, as a sentence for people. Nothing is decided by its words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Finding(String);
+
+impl<T: Into<String>> From<T> for Finding {
+    fn from(text: T) -> Self {
+        Finding(text.into())
+    }
+}
+
+impl std::ops::Deref for Finding {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Whether a check passes. Both sides say what it has observed.
+pub type Outcome = Result<String, Finding>;
+
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheckResult {
-    /// The check's name.
-    pub check: String,
+    pub check: CheckId,
     /// Whether it passes.
     pub pass: bool,
     /// What the check observed.
@@ -48,24 +71,31 @@ pub struct HealthCheckResult {
 
 impl HealthCheckResult {
     /// Creates a result. `Ok` and `Err` both contain what was observed.
-    pub fn new(check: impl Into<String>, result: Result<String, String>) -> Self {
-        let pass = result.is_ok();
-        let (Ok(observed) | Err(observed)) = result;
+    pub fn new(check: impl Into<CheckId>, result: Result<String, impl ToString>) -> Self {
+        let (pass, observed) = (result.is_ok(), result.unwrap_or_else(|error| error.to_string()));
         HealthCheckResult { check: check.into(), pass, observed }
     }
 }
 
-/// Names of the health checks, in the order in which they usually begin to pass.
-pub const HEALTH_CHECKS: [&str; 9] =
-    ["api", "etcd", "kubelet", "static-pods", "network", "flannel", "kube-proxy", "system-pods", "dns"];
-
 /// The observation of a check that has not run, because one that it depends on does not pass.
 pub const NOT_CHECKED: &str = "not checked yet";
 
-/// Evaluates every health check that applies to this node.
+/// Evaluates every health check that applies to this node, in the order in which they usually begin to pass.
 pub fn evaluate_checks(expected: &ExpectedState, state: &ObservedState) -> Vec<HealthCheckResult> {
-    let evaluate = |check: &str| Some(HealthCheckResult::new(check, run_check(check, expected, state)?));
-    HEALTH_CHECKS.into_iter().filter_map(evaluate).collect()
+    let is_control_plane = !expected.static_pods.is_empty();
+    let outcomes = [
+        (CheckId::Api, true, require(&state.api).cloned()),
+        (CheckId::Etcd, is_control_plane, require(&state.etcd).cloned()),
+        (CheckId::Kubelet, true, check_kubelet(expected, state)),
+        (CheckId::StaticPods, is_control_plane, check_static_pods(expected, state)),
+        (CheckId::Network, true, check_pod_network(state)),
+        (CheckId::Flannel, expected.has_flannel, require(&state.flannel).cloned()),
+        (CheckId::KubeProxy, expected.has_kube_proxy, require(&state.kube_proxy).cloned()),
+        (CheckId::SystemPods, true, check_system_pods(expected, state)),
+        (CheckId::Dns, expected.dns_name.is_some(), require(&state.dns).cloned()),
+    ];
+    let applicable = outcomes.into_iter().filter(|(_, applies, _)| *applies);
+    applicable.map(|(check, _, outcome)| HealthCheckResult::new(check, outcome)).collect()
 }
 
 /// Whether all checks pass. Without any result they do not.
@@ -73,57 +103,37 @@ pub fn all_pass(results: &[HealthCheckResult]) -> bool {
     !results.is_empty() && results.iter().all(|result| result.pass)
 }
 
-/// Runs one check. `Ok` and `Err` both contain what was observed. None if the check does not apply to this node.
-fn run_check(check: &str, expected: &ExpectedState, state: &ObservedState) -> Option<Result<String, String>> {
-    let is_control_plane = !expected.static_pods.is_empty();
-    match check {
-        "api" => Some(require_answer(&state.api)),
-        "etcd" => is_control_plane.then(|| require_answer(&state.etcd)),
-        "kubelet" => Some(check_kubelet(expected, state)),
-        "static-pods" => is_control_plane.then(|| check_static_pods(expected, state)),
-        "network" => Some(check_pod_network(state)),
-        "flannel" => expected.has_flannel.then(|| require_answer(&state.flannel)),
-        "kube-proxy" => expected.has_kube_proxy.then(|| require_answer(&state.kube_proxy)),
-        "system-pods" => Some(check_system_pods(expected, state)),
-        "dns" => expected.dns_name.as_ref().map(|_| require_answer(&state.dns)),
-        _ => None,
-    }
+/// Returns whether this check is among the results, and passes.
+pub fn passes(results: &[HealthCheckResult], check: &CheckId) -> bool {
+    results.iter().any(|result| result.pass && result.check == *check)
 }
 
-fn require_answer(answer: &Option<Result<String, String>>) -> Result<String, String> {
-    answer.clone().unwrap_or_else(|| Err(NOT_CHECKED.to_owned()))
+fn require<T>(observed: &Option<Result<T, Finding>>) -> Result<&T, Finding> {
+    observed.as_ref().ok_or(NOT_CHECKED)?.as_ref().map_err(Clone::clone)
 }
 
-fn require_node(state: &ObservedState) -> Result<&ObservedNode, String> {
-    match &state.node {
-        None => Err(NOT_CHECKED.to_owned()),
-        Some(Err(reason)) => Err(reason.clone()),
-        Some(Ok(node)) => Ok(node),
-    }
-}
-
-fn check_kubelet(expected: &ExpectedState, state: &ObservedState) -> Result<String, String> {
-    let node = require_node(state)?;
+fn check_kubelet(expected: &ExpectedState, state: &ObservedState) -> Outcome {
+    let node = require(&state.node)?;
     if node.kubelet_version != expected.kubelet_version {
-        return Err(format!("expected kubelet {}, found {}", expected.kubelet_version, node.kubelet_version));
+        return Err(format!("expected kubelet {}, found {}", expected.kubelet_version, node.kubelet_version).into());
     }
     if node.boot_id != expected.boot_id {
         // etcd still has the node's state from before the machine went down, which is Ready in most cases.
-        return Err(format!("the last report of {} is from before this boot", expected.node_name));
+        return Err(format!("the last report of {} is from before this boot", expected.node_name).into());
     }
     match &node.ready {
-        None => Err("the kubelet has not reported yet".to_owned()),
+        None => Err("the kubelet has not reported yet".into()),
         Some(NodeCondition { status: true, .. }) => {
             Ok(format!("{} is Ready, kubelet {}", expected.node_name, node.kubelet_version))
         }
         Some(NodeCondition { reason, message, .. }) => {
-            Err(format!("{} is not Ready: {reason}: {message}", expected.node_name))
+            Err(format!("{} is not Ready: {reason}: {message}", expected.node_name).into())
         }
     }
 }
 
-fn check_static_pods(expected: &ExpectedState, state: &ObservedState) -> Result<String, String> {
-    let pods = require_pods(state)?;
+fn check_static_pods(expected: &ExpectedState, state: &ObservedState) -> Outcome {
+    let pods = require(&state.pods)?;
     let mut problems = Vec::new();
     for name in &expected.static_pods {
         let mirror_pod = format!("{name}-{}", expected.node_name);
@@ -137,49 +147,41 @@ fn check_static_pods(expected: &ExpectedState, state: &ObservedState) -> Result<
     if problems.is_empty() {
         Ok(format!("{} are ready", expected.static_pods.join(", ")))
     } else {
-        Err(problems.join("; "))
+        Err(problems.join("; ").into())
     }
 }
 
 /// Checks every pod of kube-system on this node, CoreDNS and the user's own included. A node works without the
 /// other add-ons, so [`upkeep::check_addons`] has those.
-fn check_system_pods(expected: &ExpectedState, state: &ObservedState) -> Result<String, String> {
-    let pods = require_pods(state)?;
+fn check_system_pods(expected: &ExpectedState, state: &ObservedState) -> Outcome {
+    let pods = require(&state.pods)?;
     let not_running: Vec<String> = pods
         .iter()
         .filter(|pod| !pod.is_running() && !pod.finished && !pod.is_addon)
         .map(|pod| format!("{} is {}", pod.name, pod.describe_state()))
         .collect();
     if !not_running.is_empty() {
-        return Err(not_running.join("; "));
+        return Err(not_running.join("; ").into());
     }
     // Before the add-ons are applied there is no pod that could be unready.
     if expected.dns_name.is_some()
         && !pods.iter().any(|pod| pod.is_dns)
         && !state.dns.as_ref().is_some_and(Result::is_ok)
     {
-        return Err("no CoreDNS pod on this node, and none answers from elsewhere".to_owned());
+        return Err("no CoreDNS pod on this node, and none answers from elsewhere".into());
     }
     Ok(format!("{} pods of kube-system run", pods.iter().filter(|pod| !pod.finished).count()))
 }
 
-fn check_pod_network(state: &ObservedState) -> Result<String, String> {
-    let node = require_node(state)?;
+fn check_pod_network(state: &ObservedState) -> Outcome {
+    let node = require(&state.node)?;
     if node.pod_cidrs.is_empty() {
-        return Err("no pod network is assigned to the node yet".to_owned());
+        return Err("no pod network is assigned to the node yet".into());
     }
     if let Some(NodeCondition { status: true, reason, message }) = &node.network_unavailable {
-        return Err(format!("NetworkUnavailable: {reason}: {message}"));
+        return Err(format!("NetworkUnavailable: {reason}: {message}").into());
     }
     Ok(format!("pods get addresses of {}", node.pod_cidrs.join(", ")))
-}
-
-fn require_pods(state: &ObservedState) -> Result<&[ObservedPod], String> {
-    match &state.pods {
-        None => Err(NOT_CHECKED.to_owned()),
-        Some(Err(reason)) => Err(reason.clone()),
-        Some(Ok(pods)) => Ok(pods),
-    }
 }
 
 #[cfg(test)]

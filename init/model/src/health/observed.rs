@@ -5,27 +5,28 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::certificates::UnixSeconds;
+use crate::health::{Finding, Outcome};
 use crate::release::timestamp::Timestamp;
 
 /// Observations. `None` means not checked yet. In a `Result`, both sides contain what was observed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedState {
     /// `/readyz` of the API server that this node uses.
-    pub api: Option<Result<String, String>>,
+    pub api: Option<Outcome>,
     /// etcd's own health.
-    pub etcd: Option<Result<String, String>>,
+    pub etcd: Option<Outcome>,
     /// This node's Node object.
-    pub node: Option<Result<ObservedNode, String>>,
+    pub node: Option<Result<ObservedNode, Finding>>,
     /// The pods of kube-system on this node.
-    pub pods: Option<Result<Vec<ObservedPod>, String>>,
+    pub pods: Option<Result<Vec<ObservedPod>, Finding>>,
     /// The static pods that run although admission keeps their mirror pods out of the API.
     pub hidden_static_pods: Vec<String>,
     /// flannel's lease for this node.
-    pub flannel: Option<Result<String, String>>,
+    pub flannel: Option<Outcome>,
     /// kube-proxy's own health.
-    pub kube_proxy: Option<Result<String, String>>,
+    pub kube_proxy: Option<Outcome>,
     /// The answer of the cluster's DNS service to a query from this node.
-    pub dns: Option<Result<String, String>>,
+    pub dns: Option<Outcome>,
 }
 
 /// The parts of a Node that health checks use.

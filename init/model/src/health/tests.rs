@@ -90,7 +90,7 @@ fn failed_checks_say_what_was_observed() {
     let pods = json!({"items": [pod("etcd-cp-1", true, false), pod("kube-apiserver-cp-1", false, true)]});
     let mut node = node("False", "v1.37.2");
     node["spec"]["podCIDRs"] = json!([]);
-    let bad = |text: &str| Some(Err(text.to_owned()));
+    let bad = |text: &str| Some(Err(text.into()));
     let state = ObservedState {
         hidden_static_pods: Vec::new(),
         api: bad("connection refused"),
@@ -117,7 +117,7 @@ fn custom_network_skips_the_checks_for_flannel_and_kube_proxy() {
     let expected =
         ExpectedState { has_kube_proxy: false, has_flannel: false, dns_name: None, static_pods: vec![], ..expected() };
     let checks: Vec<_> = evaluate_checks(&expected, &healthy_state()).into_iter().map(|result| result.check).collect();
-    assert_eq!(checks, ["api", "kubelet", "network", "system-pods"]);
+    assert_eq!(checks, [CheckId::Api, CheckId::Kubelet, CheckId::Network, CheckId::SystemPods]);
 }
 
 #[test]
@@ -144,14 +144,17 @@ fn state_from_before_this_boot_passes_no_check() {
     let pods = parse_pods(&pods, &["etcd-cp-1".to_owned()].into());
     let state = ObservedState { node: Some(Ok(parse_node(&before))), pods: Some(Ok(pods)), ..healthy_state() };
     let failed: Vec<_> = evaluate_checks(&expected(), &state).into_iter().filter(|result| !result.pass).collect();
-    let observed: Vec<_> = failed.iter().map(|result| (result.check.as_str(), result.observed.as_str())).collect();
+    let observed: Vec<_> = failed.iter().map(|result| (result.check.clone(), result.observed.as_str())).collect();
     assert_eq!(
         observed,
         [
-            ("kubelet", "the last report of cp-1 is from before this boot"),
-            ("static-pods", "kube-apiserver is not running yet: its container main has not started since this boot"),
+            (CheckId::Kubelet, "the last report of cp-1 is from before this boot"),
             (
-                "system-pods",
+                CheckId::StaticPods,
+                "kube-apiserver is not running yet: its container main has not started since this boot"
+            ),
+            (
+                CheckId::SystemPods,
                 "kube-apiserver-cp-1 is not running yet: its container main has not started since this boot; coredns-5d \
                  is not running yet: its container main has not started since this boot"
             ),

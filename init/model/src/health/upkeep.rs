@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use crate::certificates::expiry::CertificateStatus;
 use crate::certificates::{DAY, UnixSeconds};
 use crate::facts::DiskSpace;
-use crate::health::{ObservedNode, ObservedPod};
+use crate::health::{ObservedNode, ObservedPod, Outcome};
 use crate::preflight::format_size;
 
 /// An authority with less time left is near its end.
 const AUTHORITY_WARNING_TIME: u64 = 365 * DAY;
 
 /// Fails a quarter above the reserve. The kubelet deletes unused images before that, at 15 %.
-pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Result<String, String> {
+pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
     let state = format!("/var has {} free of {}", format_size(disk.available), format_size(disk.total));
     if disk.available >= disk.reserve() / 4 * 5 {
         return Ok(state);
@@ -23,33 +23,35 @@ pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Result<String, Str
         "{state}; below {}, pods are evicted and upgrades refused. Fix: enlarge the disk and restart the machine, or \
          delete pods{snapshots}",
         format_size(disk.reserve())
-    ))
+    )
+    .into())
 }
 
 /// Checks the authority that ends first. None if there is none among the certificates.
-pub fn check_authorities(certificates: &[CertificateStatus], now: UnixSeconds) -> Option<Result<String, String>> {
+pub fn check_authorities(certificates: &[CertificateStatus], now: UnixSeconds) -> Option<Outcome> {
     let authorities = certificates.iter().filter(|certificate| certificate.authority);
     let (end, name) = authorities.filter_map(|it| Some((it.validity?.not_after, &it.name))).min()?;
     let left = end.saturating_sub(now);
     let state = format!("the first authority, {name}, ends in {} days", left / DAY);
     let fix = "correct the clock if it is wrong. Otherwise see on a control plane why it was not renewed, or upgrade \
         that one: kubeboot logs kubeboot-agent";
-    Some(if left >= AUTHORITY_WARNING_TIME { Ok(state) } else { Err(format!("{state}. Fix: {fix}")) })
+    Some(if left >= AUTHORITY_WARNING_TIME { Ok(state) } else { Err(format!("{state}. Fix: {fix}").into()) })
 }
 
 /// Checks that the machine still has the address that the node's programs use.
-pub fn check_address(name: &str, address: IpAddr, is_assigned: bool) -> Result<String, String> {
+pub fn check_address(name: &str, address: IpAddr, is_assigned: bool) -> Outcome {
     match is_assigned {
         true => Ok(format!("the machine has {address}")),
         false => Err(format!(
             "the machine no longer has {address}. Fix: give it that address again, or let the node take the new one: \
              kubeboot --node NEW-ADDRESS node reboot {name} --without-drain --force"
-        )),
+        )
+        .into()),
     }
 }
 
 /// Checks the add-ons' pods on this node. None if it has none.
-pub fn check_addons(pods: &[ObservedPod]) -> Option<Result<String, String>> {
+pub fn check_addons(pods: &[ObservedPod]) -> Option<Outcome> {
     let pods: Vec<_> = pods.iter().filter(|pod| pod.is_addon && !pod.finished).collect();
     // A pod that starts is no fault, and one that is not ready may only wait for the API server.
     let has_failed = |pod: &&&ObservedPod| {
@@ -62,18 +64,23 @@ pub fn check_addons(pods: &[ObservedPod]) -> Option<Result<String, String>> {
             "{0} is {1}. Fix: see why: kubectl -n kube-system describe pod {0}",
             pod.name,
             pod.describe_state()
-        )),
+        )
+        .into()),
         None => Ok(format!("{running} of {} pods of add-ons are ready on this node", pods.len())),
     })
 }
 
 /// Checks that new pods get addresses which the cluster routes to this node. `cni_config` is what containerd made of
 /// its template, which it does once at each boot. `node` is none if the API has no Node of this name.
-pub fn check_registration(name: &str, node: Option<&ObservedNode>, cni_config: &str) -> Result<String, String> {
+pub fn check_registration(name: &str, node: Option<&ObservedNode>, cni_config: &str) -> Outcome {
     let fix = format!("Fix: kubeboot node reboot {name} --without-drain");
-    let Some(node) = node else { return Err(format!("the Node {name} was deleted, or lost in a restore. {fix}")) };
+    let Some(node) = node else {
+        return Err(format!("the Node {name} was deleted, or lost in a restore. {fix}").into());
+    };
     match node.pod_cidrs.iter().find(|block| !cni_config.contains(&format!("\"{block}\""))) {
-        Some(block) => Err(format!("{name} was registered again with {block}, but its pods use the old block. {fix}")),
+        Some(block) => {
+            Err(format!("{name} was registered again with {block}, but its pods use the old block. {fix}").into())
+        }
         None => Ok(format!("the pods of {name} use the block of its Node")),
     }
 }

@@ -23,6 +23,7 @@ pub use transition::{MAX_INTERRUPTIONS, SlotEvent, TRANSITIONS, Transition, Tran
 pub use unusable::{StagedFileState, UnusableReleaseError};
 
 use crate::certificates::UnixSeconds;
+use crate::check::{CheckId, Failure, FailureCause};
 use crate::release::manifest::Digest;
 use crate::release::signature::KeyId;
 use crate::release::signature::PublicSigningKey;
@@ -130,7 +131,7 @@ pub struct SlotContent {
     /// How the admin wants the machine to swap releases.
     pub options: UpgradeOptions,
     /// The health checks that passed before the first trial. Only they count. None until they were observed.
-    pub baseline: Option<BTreeSet<String>>,
+    pub baseline: Option<BTreeSet<CheckId>>,
     /// How many trials ended without a verdict.
     pub interruptions: u32,
     /// The number of the boot during which a live trial committed the release, until a later boot has succeeded with
@@ -154,6 +155,10 @@ pub struct HistoryEntry {
     /// The state after the change.
     pub state: SlotState,
     pub reason: String,
+    /// Why the release became a suspect, or was condemned as one. It is here and not in [`SlotContent`], where an older
+    /// kubeboot would keep it while it changes the reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<FailureCause>,
 }
 
 /// The slot table: what the slots contain, which release was committed last, and the verdicts.
@@ -200,6 +205,13 @@ impl Slots {
     /// Returns the release that the machine is upgrading to. There is at most one.
     pub fn find_upgrade(&self) -> Option<(Slot, &SlotContent)> {
         self.slots.iter().find(|(_, content)| content.state.is_upgrading()).map(|(slot, content)| (*slot, content))
+    }
+
+    /// Returns why this release is a suspect.
+    pub fn find_failure(&self, suspect: &SlotContent) -> Failure {
+        let stored = self.history.iter().rfind(|entry| entry.digest == suspect.digest).and_then(|it| it.cause.clone());
+        let cause = stored.unwrap_or_else(|| FailureCause::from_stored_reason(&suspect.reason));
+        Failure { cause, reason: suspect.reason.clone() }
     }
 
     /// Returns the content of the slot at this location. The factory release has none.

@@ -11,8 +11,11 @@ pub struct UpgradeOptions {
     pub force: bool,
     /// How long all health checks must keep passing.
     pub hold: u32,
-    /// How long the health checks may fail.
+    /// How long the health checks may fail. Progress extends only the default.
     pub timeout: u32,
+    /// Whether an admin has given a timeout that equals the default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fixes_timeout: bool,
     /// How long pods may take to move before a reboot; none: they are not evicted.
     pub drain_timeout: Option<u32>,
     /// Whether the kubelet's minor version changes, for which pods move as before a reboot.
@@ -30,10 +33,25 @@ impl UpgradeOptions {
         force: false,
         hold: 60,
         timeout: 240,
+        fixes_timeout: false,
         drain_timeout: Some(300),
         changes_kubelet_minor: false,
         lease: None,
     };
+
+    /// Sets the timeout, if an admin has given one.
+    pub fn with_timeout(self, given: Option<u32>) -> Self {
+        given.map_or(self, |timeout| UpgradeOptions {
+            timeout,
+            fixes_timeout: timeout == Self::DEFAULT.timeout,
+            ..self
+        })
+    }
+
+    /// Whether a trial gets more time while it makes progress. Version 0.1.0 sends the timeout alone.
+    pub fn follows_progress(&self) -> bool {
+        self.timeout == Self::DEFAULT.timeout && !self.fixes_timeout
+    }
 
     /// Whether an unhealthy node or etcd is accepted. An upgrade of the cluster never accepts that.
     pub fn waives_health(&self) -> bool {

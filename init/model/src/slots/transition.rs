@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::certificates::UnixSeconds;
+use crate::check::Failure;
 use crate::release::TargetVersion;
 use crate::release::manifest::Digest;
 use crate::slots::SlotState::{Committed, Condemned, Damaged, NextBoot, Pending, Staged, Suspect, Trial};
@@ -154,7 +155,7 @@ impl Slots {
         content.reason = reason.chars().take(MAX_REASON_LENGTH).collect();
         let number = self.history.last().map_or(1, |entry| entry.number.saturating_add(1));
         let (version, state) = (content.version, content.state);
-        let entry = HistoryEntry { number, time, version, digest, state, reason: content.reason.clone() };
+        let entry = HistoryEntry { number, time, version, digest, state, reason: content.reason.clone(), cause: None };
         match event {
             SlotEvent::Request => self.ensure_may_try(digest, &content.options)?,
             SlotEvent::Commit => {
@@ -174,6 +175,20 @@ impl Slots {
             let reason = format!("{MAX_INTERRUPTIONS} trials ended without a verdict. The last one: {reason}");
             self.apply_event((slot, digest), SlotEvent::Cancel, &reason, time)?;
         }
+        Ok(())
+    }
+
+    /// Applies [`SlotEvent::Fail`] or [`SlotEvent::Condemn`], and stores the cause beside the reason.
+    pub fn apply_failure(
+        &mut self,
+        release: (Slot, Digest),
+        event: SlotEvent,
+        failure: &Failure,
+        time: UnixSeconds,
+    ) -> Result<(), TransitionError> {
+        self.apply_event(release, event, &failure.reason, time)?;
+        let verdict = self.verdicts.get_mut(&release.1).filter(|_| event == SlotEvent::Condemn);
+        self.history.last_mut().into_iter().chain(verdict).for_each(|entry| entry.cause = Some(failure.cause.clone()));
         Ok(())
     }
 

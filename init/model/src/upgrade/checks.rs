@@ -9,12 +9,11 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 
 use crate::certificates::UnixSeconds;
+use crate::check::{CheckId, FailureCause};
 use crate::health::{HealthCheckResult, NOT_CHECKED, ObservedPod};
 use crate::kubernetes::{PAUSE_IMAGE, select_dns_address};
 use crate::settings::Settings;
 
-/// The prefix of the checks of single workloads in `kube-system`, such as those that users run as their own checks.
-const POD_CHECK_PREFIX: &str = "pod/";
 /// After this many seconds without a restart, the kubelet too forgets a crash loop.
 const STABLE_TIME: u64 = 600;
 /// The prefix of the probe pod's name.
@@ -50,7 +49,7 @@ pub fn check_program(program: &str, processes: &[ReleaseProcess]) -> HealthCheck
         None if program == "coredns" => Ok("it does not run on this node".to_owned()),
         None => Err("it does not run".to_owned()),
     };
-    HealthCheckResult::new(format!("program/{program}"), result)
+    HealthCheckResult::new(CheckId::program(program), result)
 }
 
 /// Checks each workload of `kube-system` separately, so that one that was broken before hides no other. A pod in a
@@ -58,7 +57,7 @@ pub fn check_program(program: &str, processes: &[ReleaseProcess]) -> HealthCheck
 pub fn check_workloads(pods: &[ObservedPod], now: Option<UnixSeconds>) -> Vec<HealthCheckResult> {
     let mut results = BTreeMap::new();
     for pod in pods.iter().filter(|pod| !pod.finished && !pod.is_mirror) {
-        let result = results.entry(&pod.workload).or_insert_with(|| Ok("ready".to_owned()));
+        let result = results.entry(pod.workload.clone()).or_insert_with(|| Ok("ready".to_owned()));
         if !pod.is_running() {
             *result = Err(format!("{} is {}", pod.name, pod.describe_state()));
         } else if !pod.is_dns && now.zip(pod.repeated_exit).is_some_and(|(now, exit)| now.abs_diff(exit) < STABLE_TIME)
@@ -66,40 +65,33 @@ pub fn check_workloads(pods: &[ObservedPod], now: Option<UnixSeconds>) -> Vec<He
             *result = Err(format!("{} keeps restarting", pod.name));
         }
     }
-    let check = |(workload, result)| HealthCheckResult::new(format!("{POD_CHECK_PREFIX}{workload}"), result);
+    let check = |(workload, result)| HealthCheckResult::new(CheckId::Workload(workload), result);
     results.into_iter().map(check).collect()
 }
 
 /// Returns the checks of the baseline that do not pass, in the order of `results`. A check without a result fails,
 /// unless it belongs to a workload that has left the node.
-pub fn find_failures(baseline: &BTreeSet<String>, results: &[HealthCheckResult]) -> Vec<HealthCheckResult> {
+pub fn find_failures(baseline: &BTreeSet<CheckId>, results: &[HealthCheckResult]) -> Vec<HealthCheckResult> {
     let failed = results.iter().filter(|result| !result.pass && baseline.contains(&result.check)).cloned();
-    let missing = baseline
-        .iter()
-        .filter(|check| !check.starts_with(POD_CHECK_PREFIX) && !results.iter().any(|result| result.check == **check));
-    failed.chain(missing.map(|check| HealthCheckResult::new(check, Err(NOT_CHECKED.to_owned())))).collect()
+    let missing = baseline.iter().filter(|check| !check.is_workload() && results.iter().all(|it| it.check != **check));
+    failed.chain(missing.map(|check| HealthCheckResult::new(check.clone(), Err(NOT_CHECKED)))).collect()
 }
 
 /// Fails the check of a workload that made a release a suspect and has left since: the committed release has not shown
-/// that it would pass that check. `accusation` is the reason of the suspect's failure.
-pub fn find_missing_witness(
-    baseline: &BTreeSet<String>,
-    results: &[HealthCheckResult],
-    accusation: &str,
-) -> Option<HealthCheckResult> {
-    let check =
-        baseline.iter().find(|it| is_workload_check(it) && accusation.contains(&format!("check {it} fails")))?;
-    let has_left = !results.iter().any(|result| result.check == *check);
-    has_left.then(|| HealthCheckResult::new(check, Err("the workload has left the node".to_owned())))
+/// that it would pass that check.
+pub fn check_departed_workload(suspect: &FailureCause, results: &[HealthCheckResult]) -> Option<HealthCheckResult> {
+    let FailureCause::Timeout { check: Some(check @ CheckId::Workload(_)) } = suspect else { return None };
+    let has_left = results.iter().all(|result| result.check != *check);
+    has_left.then(|| HealthCheckResult::new(check.clone(), Err("the workload has left the node")))
 }
 
-pub fn is_workload_check(check: &str) -> bool {
-    check.starts_with(POD_CHECK_PREFIX)
-}
-
-/// Returns whether a check can fail because of pods on other nodes.
-pub fn depends_on_other_nodes(check: &str) -> bool {
-    matches!(check, "dns" | "pod-network" | super::scheduled_pod::CHECK) || check.starts_with(POD_CHECK_PREFIX)
+/// Returns whether a crash of this program counts: only if it worked before the trial.
+pub fn counts_crash(baseline: &BTreeSet<CheckId>, program: &str) -> bool {
+    match program {
+        "kubeboot" => true,
+        "coredns" => baseline.contains(&CheckId::Dns),
+        program => baseline.contains(&CheckId::program(program)),
+    }
 }
 
 /// Builds the probe pod. It runs the OS image's kubeboot, which the release under test can't change.
@@ -168,7 +160,7 @@ mod tests {
         let baseline = before.into_iter().filter(|result| result.pass).map(|result| result.check).collect();
         assert_eq!(find_failures(&baseline, &observe(&[("broken-1", "False"), ("check-2", "True")])), []);
         let failures = find_failures(&baseline, &observe(&[("broken-1", "False"), ("check-2", "False")]));
-        assert_eq!(failures, [HealthCheckResult::new("pod/check", Err("check-2 is running, not ready".into()))]);
+        assert_eq!(failures, [HealthCheckResult::new("pod/check".to_owned(), Err("check-2 is running, not ready"))]);
     }
 
     #[test]
@@ -186,6 +178,6 @@ mod tests {
 
     #[test]
     fn check_without_a_result_fails() {
-        assert_eq!(find_failures(&["new-pod".to_owned()].into(), &[])[0].observed, NOT_CHECKED);
+        assert_eq!(find_failures(&[CheckId::NewPod].into(), &[])[0].observed, NOT_CHECKED);
     }
 }

@@ -143,6 +143,7 @@ impl UpgradePlan {
             (_, Some(seconds)) => format!("are evicted within {seconds} s, unless this is the only node"),
             (true, None) => "stop with the machine".to_owned(),
         };
+        let extension = if self.options.follows_progress() { " or keep making progress" } else { "" };
         let overwrites = self.overwrites.map(|version| format!(", in place of {version}")).unwrap_or_default();
         let mut lines = vec![
             (
@@ -153,7 +154,10 @@ impl UpgradePlan {
             if reboot { ("reboots", "the machine".to_owned()) } else { ("restarts", self.restarts.join(", ")) },
             ("pods", pods),
             ("disk", self.describe_space()),
-            ("trial", format!("all health checks must pass within {timeout} s, and keep passing for {hold} s")),
+            (
+                "trial",
+                format!("all health checks must pass within {timeout} s{extension}, and keep passing for {hold} s"),
+            ),
         ];
         let etcd = "a snapshot comes first; this machine's API server is away until it has started again";
         lines.extend(self.takes_snapshot.then(|| ("etcd", etcd.to_owned())));

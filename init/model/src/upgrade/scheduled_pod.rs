@@ -6,8 +6,6 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::PAUSE_IMAGE;
 
-/// The name of the health check.
-pub const CHECK: &str = "scheduled-pod";
 pub const NODE_LABEL: &str = "kubeboot.local/trial";
 pub const DAEMON_SET_PATH: &str = "/apis/apps/v1/namespaces/kubeboot-trial/daemonsets/trial";
 /// Every node may read the logs of these pods, so they have a namespace of their own.

@@ -1,30 +1,32 @@
-//! Judges a release by a series of observations. Times are monotonic, so setting the clock changes no deadline.
+//! Judges a release, an OS image or settings by a series of observations. Times are monotonic, so setting the clock
+//! changes no deadline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::check::{CheckId, Failure, FailureCause};
 use crate::health::HealthCheckResult;
 use crate::upgrade::UpgradeOptions;
-use crate::upgrade::checks::depends_on_other_nodes;
 use crate::upgrade::surroundings::Disturbance;
 
 /// This many crashes of one program fail a trial before its timeout. Programs that wait for each other may exit once
 /// or twice while a node starts.
 pub const MAX_CRASHES: u32 = 3;
-/// A disturbed trial ends after this many times its timeout.
+/// A trial that is disturbed, or that keeps making progress, ends after this many times its timeout.
 const MAX_TIMEOUTS: u32 = 3;
 
 /// How long the committed release may fail checks that depend on other nodes, once everything else works.
 const COMPARISON_GRACE: Duration = Duration::from_secs(60);
-
-/// How the reason begins if a trial ran out of time.
-const TIMEOUT_PREFIX: &str = "after ";
+/// How long a healthy node may take to put a setting into effect. The API server asks an issuer every 10 s.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// What was seen at one moment of a trial.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observation {
     /// The checks of the baseline that do not pass.
     pub failures: Vec<HealthCheckResult>,
+    /// Whether the node is healthy, and the failures are those of settings that are not in effect.
+    pub lacks_effect: bool,
     /// The crashes since the previous observation.
     pub crashes: Vec<Crash>,
     pub disturbance: Option<Disturbance>,
@@ -43,9 +45,13 @@ pub struct Crash {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TrialOutcome {
     Passed(String),
-    Failed(String),
+    Failed(Failure),
     /// The surroundings allowed no verdict.
-    Unclear(String),
+    Unclear {
+        reason: String,
+        /// Whether the cluster was out of reach at the end.
+        is_cut_off: bool,
+    },
 }
 
 /// The state of a trial. Times count from the swap.
@@ -53,15 +59,37 @@ pub enum TrialOutcome {
 pub struct Trial {
     hold: Duration,
     timeout: Duration,
-    /// From this time on, a failing check fails the trial. Disturbances postpone it.
+    /// From this time on, a failing check fails the trial. Disturbances and progress postpone it.
     deadline: Duration,
     last_observation: Duration,
     passing_since: Option<Duration>,
+    lacks_effect_since: Option<Duration>,
+    /// None if progress gives no more time.
+    progress: Option<Progress>,
     crashes: BTreeMap<String, u32>,
     last_disturbance: Option<Disturbance>,
     time_without_cluster: Duration,
     /// For a comparison: the rest of [`COMPARISON_GRACE`].
     grace: Option<Duration>,
+}
+
+/// A trial makes progress when a check that has failed in it passes. Each check counts once, so one that comes and goes
+/// gains no time.
+#[derive(Debug, Default)]
+struct Progress {
+    awaited: BTreeSet<CheckId>,
+    reached: BTreeSet<CheckId>,
+}
+
+impl Progress {
+    /// Returns whether this observation earns more time. None does while the node is not Ready, because Kubernetes
+    /// evicts the pods of a node that stays away.
+    fn record(&mut self, failures: &[HealthCheckResult]) -> bool {
+        let before = self.reached.len();
+        self.reached.extend(self.awaited.extract_if(.., |check| failures.iter().all(|it| it.check != *check)));
+        self.awaited.extend(failures.iter().map(|it| it.check.clone()).filter(|check| !self.reached.contains(check)));
+        self.reached.len() > before && failures.iter().all(|it| it.check != CheckId::Kubelet)
+    }
 }
 
 /// Returns the time after which every trial has ended.
@@ -78,6 +106,8 @@ impl Trial {
             deadline: timeout,
             last_observation: Duration::ZERO,
             passing_since: None,
+            lacks_effect_since: None,
+            progress: options.follows_progress().then(Progress::default),
             crashes: BTreeMap::new(),
             last_disturbance: None,
             time_without_cluster: Duration::ZERO,
@@ -87,15 +117,16 @@ impl Trial {
 
     /// Judges the committed release after another has failed. It must not outwait an outage that the other one met.
     ///
-    /// `failure` is why the other one failed. If it ran out of time, the committed release must be clearly faster, or
-    /// the machine is just slow. The other one's time included its swap, so `swap_back` counts here.
-    pub fn new_comparison(options: &UpgradeOptions, failure: &str, swap_back: Duration) -> Self {
-        let trial = Trial::new(options);
-        let deadline = match failure.starts_with(TIMEOUT_PREFIX) {
-            true => (trial.timeout * 3 / 4).saturating_sub(swap_back),
-            false => trial.deadline,
-        };
-        Trial { grace: Some(COMPARISON_GRACE), deadline, ..trial }
+    /// If the other one ran out of time, the committed release must be clearly faster, or the machine is just slow. The
+    /// other one's time included its swap, so `swap_back` counts here.
+    pub fn new_comparison(options: &UpgradeOptions, cause: &FailureCause, swap_back: Duration) -> Self {
+        let trial = Trial { grace: Some(COMPARISON_GRACE), ..Trial::new(options) };
+        match cause {
+            FailureCause::Timeout { .. } => {
+                Trial { deadline: (trial.timeout * 3 / 4).saturating_sub(swap_back), progress: None, ..trial }
+            }
+            _ => trial,
+        }
     }
 
     /// Takes the next observation, and returns the outcome if the trial ends with it.
@@ -116,10 +147,15 @@ impl Trial {
             let total = self.crashes.entry(program.clone()).or_default();
             *total = total.saturating_add(*count);
             if *total >= MAX_CRASHES {
-                let seconds = now.as_secs();
-                return Some(TrialOutcome::Failed(format!("{program} keeps failing after {seconds} s: {message}")));
+                let reason = format!("{program} keeps failing after {} s: {message}", now.as_secs());
+                return fail(FailureCause::Crash { program: program.clone() }, reason);
             }
         }
+        // No check runs after a step of the swap has failed, so a crash can look as if all had passed.
+        if seen.crashes.is_empty() && self.progress.as_mut().is_some_and(|progress| progress.record(&seen.failures)) {
+            self.deadline = self.deadline.max((now + self.timeout / 2).min(self.timeout * MAX_TIMEOUTS));
+        }
+        self.lacks_effect_since = seen.lacks_effect.then(|| self.lacks_effect_since.unwrap_or(now));
         let Some(problem) = seen.describe_problem() else {
             let since = *self.passing_since.get_or_insert(now);
             let (after, held) = (since.as_secs_f64(), (now - since).as_secs());
@@ -130,20 +166,29 @@ impl Trial {
         if seen.fails_only_remotely() {
             self.grace = self.grace.map(|grace| grace.saturating_sub(interval));
         }
+        let check = seen.failures.first().filter(|_| seen.crashes.is_empty()).map(|failure| failure.check.clone());
+        if self.lacks_effect_since.is_some_and(|since| now - since >= EFFECT_TIMEOUT) {
+            return fail(FailureCause::NoEffect { check }, problem);
+        }
         if now >= self.deadline || self.grace == Some(Duration::ZERO) {
-            return Some(TrialOutcome::Failed(format!("{TIMEOUT_PREFIX}{} s, {problem}", now.as_secs())));
+            return fail(FailureCause::Timeout { check }, format!("after {} s, {problem}", now.as_secs()));
         }
         // The release itself may have cut the node off, and then it must be gone before the node's pods are evicted.
         let is_over = now >= self.timeout * MAX_TIMEOUTS || self.time_without_cluster >= self.timeout;
         let disturbance = self.last_disturbance.as_ref().filter(|_| is_over)?;
-        Some(TrialOutcome::Unclear(format!("{disturbance}; {problem}")))
+        let is_cut_off = matches!(seen.disturbance, Some(Disturbance::ClusterAway(_)));
+        Some(TrialOutcome::Unclear { reason: format!("{disturbance}; {problem}"), is_cut_off })
     }
+}
+
+fn fail(cause: FailureCause, reason: String) -> Option<TrialOutcome> {
+    Some(TrialOutcome::Failed(Failure { cause, reason }))
 }
 
 impl Observation {
     /// Returns whether checks fail, and pods on other nodes could be the cause of all of them.
     pub fn fails_only_remotely(&self) -> bool {
-        !self.failures.is_empty() && self.failures.iter().all(|failure| depends_on_other_nodes(&failure.check))
+        !self.failures.is_empty() && self.failures.iter().all(|failure| failure.check.depends_on_other_nodes())
     }
 
     /// Names the first thing that is wrong; the others often follow from it.
@@ -163,16 +208,39 @@ mod tests {
 
     /// Observes once a second. Returns the outcome and its time.
     fn run_trial(observe: impl Fn(u64) -> Observation) -> (TrialOutcome, u64) {
-        let mut trial = Trial::new(&UpgradeOptions::DEFAULT);
-        let mut seconds = 0..=compute_trial_limit(&UpgradeOptions::DEFAULT).as_secs();
+        run_trial_with(UpgradeOptions::DEFAULT, observe)
+    }
+
+    fn run_trial_with(options: UpgradeOptions, observe: impl Fn(u64) -> Observation) -> (TrialOutcome, u64) {
+        let mut trial = Trial::new(&options);
+        let mut seconds = 0..=compute_trial_limit(&options).as_secs();
         let judge = |second| Some((trial.judge(Duration::from_secs(second), &observe(second))?, second));
         seconds.find_map(judge).expect("every trial ends within its limit")
     }
 
     fn observe(is_failing: bool, crashed: Option<&str>, disturbance: Option<Disturbance>) -> Observation {
-        let failure = is_failing.then(|| HealthCheckResult::new("dns", Err("no answer".into())));
+        let failure = is_failing.then(|| HealthCheckResult::new(CheckId::Dns, Err("no answer")));
         let crash = crashed.map(|program| Crash { program: program.into(), count: 1, message: "panic".into() });
-        Observation { failures: Vec::from_iter(failure), crashes: Vec::from_iter(crash), disturbance }
+        Observation {
+            failures: Vec::from_iter(failure),
+            crashes: Vec::from_iter(crash),
+            disturbance,
+            lacks_effect: false,
+        }
+    }
+
+    /// Each check fails until its second.
+    fn start_slowly(checks: &[(CheckId, u64)]) -> impl Fn(u64) -> Observation {
+        |second| {
+            let failing = checks.iter().filter(|(_, until)| second < *until);
+            let failures = failing.map(|(check, _)| HealthCheckResult::new(check.clone(), Err("no answer"))).collect();
+            Observation { failures, ..Observation::default() }
+        }
+    }
+
+    fn time_out(check: CheckId, second: u64) -> TrialOutcome {
+        let reason = format!("after {second} s, the check {check} fails: no answer");
+        TrialOutcome::Failed(Failure { cause: FailureCause::Timeout { check: Some(check) }, reason })
     }
 
     fn disturb(kind: usize) -> Option<Disturbance> {
@@ -195,13 +263,73 @@ mod tests {
     #[test]
     fn hang_fails_at_the_timeout() {
         let (outcome, _) = run_trial(|_| observe(true, None, disturb(4)));
-        assert_eq!(outcome, TrialOutcome::Failed("after 240 s, the check dns fails: no answer".into()));
+        assert_eq!(outcome, time_out(CheckId::Dns, 240));
+    }
+
+    #[test]
+    fn slow_control_plane_passes_unless_a_timeout_was_given() {
+        let checks = [(CheckId::Kubelet, 130), (CheckId::program("kube-scheduler"), 234), (CheckId::StaticPods, 259)];
+        assert!(matches!(run_trial(start_slowly(&checks)), (TrialOutcome::Passed(_), 319)));
+        for given in [240, 250] {
+            let (outcome, _) = run_trial_with(UpgradeOptions::DEFAULT.with_timeout(Some(given)), start_slowly(&checks));
+            assert_eq!(outcome, time_out(CheckId::StaticPods, given.into()));
+        }
+    }
+
+    #[test]
+    fn hang_ends_at_the_timeout_or_half_of_it_after_the_last_progress() {
+        for (progress, end) in [(30, 240), (120, 240), (200, 320)] {
+            let (outcome, _) = run_trial(start_slowly(&[(CheckId::Api, progress), (CheckId::Dns, u64::MAX)]));
+            assert_eq!(outcome, time_out(CheckId::Dns, end));
+        }
+    }
+
+    #[test]
+    fn node_that_is_not_ready_gets_no_more_time() {
+        let (outcome, _) = run_trial(start_slowly(&[(CheckId::Kubelet, 300), (CheckId::Api, 230)]));
+        assert_eq!(outcome, time_out(CheckId::Kubelet, 240));
+    }
+
+    #[test]
+    fn node_that_was_ready_only_for_a_while_gets_no_more_time() {
+        let early = [(CheckId::Kubelet, 20), (CheckId::Api, 230)];
+        let late = [(CheckId::Kubelet, u64::MAX), (CheckId::Api, 230)];
+        let (outcome, _) = run_trial(|second| start_slowly(if second < 40 { &early } else { &late })(second));
+        assert_eq!(outcome, time_out(CheckId::Kubelet, 240));
+    }
+
+    #[test]
+    fn check_that_comes_and_goes_is_progress_only_once() {
+        assert_eq!(run_trial(|second| observe(second % 20 < 10, None, None)).0, time_out(CheckId::Dns, 240));
+    }
+
+    #[test]
+    fn progress_without_an_end_has_a_bound() {
+        let checks: Vec<_> = (1..=20).map(|step| (CheckId::Workload(step.to_string()), step * 100)).collect();
+        assert_eq!(run_trial(start_slowly(&checks)).0, time_out(CheckId::Workload("8".into()), 720));
+    }
+
+    /// The supervisor of 0.1.0 judges what a newer OS image has left behind.
+    #[test]
+    fn sentences_have_the_words_that_installed_supervisors_search_for() {
+        let workload = [(CheckId::Workload("mine".into()), u64::MAX)];
+        let outcomes = [run_trial(start_slowly(&workload)), run_trial(|_| observe(true, Some("etcd"), None))];
+        let [timeout, crash] = outcomes.map(|outcome| match outcome {
+            (TrialOutcome::Failed(failure), _) => failure,
+            other => panic!("{other:?}"),
+        });
+        assert!(timeout.reason.starts_with("after ") && timeout.reason.contains("check pod/mine fails"));
+        assert!(!crash.reason.starts_with("after "));
+        for Failure { cause, reason } in [timeout, crash] {
+            assert_eq!(FailureCause::from_stored_reason(&reason), cause);
+        }
     }
 
     #[test]
     fn crash_between_passing_observations_counts() {
         let (outcome, _) = run_trial(|second| observe(false, (second % 31 == 30).then_some("kube-apiserver"), None));
-        assert_eq!(outcome, TrialOutcome::Failed("kube-apiserver keeps failing after 92 s: panic".into()));
+        let cause = FailureCause::Crash { program: "kube-apiserver".into() };
+        assert_eq!(Some(outcome), fail(cause, "kube-apiserver keeps failing after 92 s: panic".into()));
     }
 
     #[test]
@@ -211,15 +339,18 @@ mod tests {
 
     #[test]
     fn network_that_is_away_for_a_day_gives_no_verdict() {
-        assert!(matches!(run_trial(|_| observe(true, Some("flanneld"), disturb(0))), (TrialOutcome::Unclear(_), 240)));
+        assert!(matches!(
+            run_trial(|_| observe(true, Some("flanneld"), disturb(0))),
+            (TrialOutcome::Unclear { is_cut_off: true, .. }, 240)
+        ));
     }
 
     #[test]
     fn committed_release_does_not_outwait_a_dns_outage() {
-        let mut trial = Trial::new_comparison(&UpgradeOptions::DEFAULT, "", Duration::ZERO);
+        let mut trial = Trial::new_comparison(&UpgradeOptions::DEFAULT, &FailureCause::Boot, Duration::ZERO);
         let outcome =
             (0..).find_map(|second| trial.judge(Duration::from_secs(second), &observe(second < 170, None, None)));
-        assert_eq!(outcome, Some(TrialOutcome::Failed("after 60 s, the check dns fails: no answer".into())));
+        assert_eq!(outcome, Some(time_out(CheckId::Dns, 60)));
     }
 
     proptest! {

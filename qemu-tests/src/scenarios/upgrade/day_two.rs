@@ -113,7 +113,7 @@ fn check_trial(cluster: &mut UpgradeCluster) -> Result<()> {
     let status = cluster.await_commit(2)?;
     let baseline = status.table.slots.values().find_map(|slot| slot.baseline.as_ref()).context("no baseline")?;
     check_contains(&format!("{baseline:?}"), &["new-pod", "service", "pod-network", "scheduled-pod"])?;
-    ensure!(!baseline.contains("pod/flaky"), "the crash loop counts: {baseline:?}");
+    ensure!(!baseline.contains(&"pod/flaky".to_owned().into()), "the crash loop counts: {baseline:?}");
     let query = ["get", "pod", "picky", "--output=jsonpath={.status.phase}"];
     cluster.kubectl.wait_for_output("the named pod to end", CONDITION_TIMEOUT, &query, |phase| phase != "Running")?;
     // The control plane's pods have host paths too, so the policy refuses their new mirror pods.

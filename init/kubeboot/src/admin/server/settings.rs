@@ -121,8 +121,7 @@ impl Cluster<'_> {
             )));
         }
         let usual = object.parse_config().map_or(UpgradeOptions::DEFAULT, |config| config.options);
-        let options =
-            UpgradeOptions { hold: hold.unwrap_or(usual.hold), timeout: timeout.unwrap_or(usual.timeout), ..usual };
+        let options = UpgradeOptions { hold: hold.unwrap_or(usual.hold), ..usual }.with_timeout(timeout);
         cluster::write_text(self.api, text).map_err(HostError::from)?;
         let adopt = |object: &mut UpgradeObject, nodes: &[ClusterNode]| {
             object.state.adopt_revision(revision.clone(), Some((self.admin, options)), usual, clock::unix_seconds());

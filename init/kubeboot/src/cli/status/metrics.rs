@@ -1,5 +1,6 @@
 //! The status as metrics (`docs/monitoring.md`).
 
+use model::check::CheckId;
 use model::etcd::backup_schedule::{BackupStatus, STATUS_PATH};
 use model::health::metrics::Metrics;
 
@@ -15,7 +16,9 @@ pub(super) fn format_metrics(root: &SystemRoot, status: &Status) -> String {
     let labels =
         identity.map(|(node, release)| [("node", &*node.name), ("role", &node.role), ("release", &release.version)]);
     metrics.add_series("node_info", "The node, its role and its release.", labels.map(|labels| (labels, 1)));
-    let checks = status.checks.iter().chain(&status.upkeep).map(|it| ([("check", &*it.check)], it.pass.into()));
+    let checks = status.checks.iter().chain(&status.upkeep).map(|it| (it.check.to_string(), it.pass));
+    let checks: Vec<_> = checks.collect();
+    let checks = checks.iter().map(|(name, pass)| ([("check", name.as_str())], (*pass).into()));
     metrics.add_series("check_passing", "Whether a check of kubeboot status passes.", checks);
     let ends = status.certificates.iter().map(|it| ([("name", &*it.name)], it.validity.map_or(0, |it| it.not_after)));
     metrics.add_series("certificate_expiry_timestamp_seconds", "When a certificate ends; 0 if it can't be read.", ends);
@@ -25,7 +28,7 @@ pub(super) fn format_metrics(root: &SystemRoot, status: &Status) -> String {
     metrics.add("upgrade_running", "Whether this machine is being upgraded.", Some(upgrade.activity.is_some().into()));
     let has_failed = upgrade.recovery_problem.is_some();
     metrics.add("upgrade_recovery_failed", "Whether the node is unhealthy after a rollback.", Some(has_failed.into()));
-    let is_api_ready = status.checks.iter().any(|it| it.check == "api" && it.pass);
+    let is_api_ready = model::health::passes(&status.checks, &CheckId::Api);
     if let Some(this_node) = ThisNode::load(root).ok().filter(|node| node.is_control_plane() && is_api_ready) {
         add_cluster_metrics(&mut metrics, root, &this_node);
     }

@@ -5,6 +5,7 @@ mod text;
 mod upkeep;
 
 use model::certificates::expiry::CertificateStatus;
+use model::check::CheckId;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::view::summarize_upgrade;
 use model::exit::Exit;
@@ -258,7 +259,7 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
     }
     (status.certificates, status.now) = renewal::list_certificates(root, this_node);
     status.upkeep = upkeep::run_checks(root, this_node, (&status.certificates, status.now), is_api_silent);
-    status.upkeep.extend(addons.map(|result| HealthCheckResult::new("addons", result)));
+    status.upkeep.extend(addons.map(|result| HealthCheckResult::new(CheckId::Addons, result)));
     let record =
         node::revision::read_record(root).inspect_err(|it| status.problems.push(it.to_string())).unwrap_or_default();
     status.cluster_upgrade.extend(record.describe_state(node::revision::read_request(root)));

@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn unhealthy_node_shows_every_section() {
         let build_result = |check: &str, pass, observed: &str| HealthCheckResult {
-            check: check.into(),
+            check: check.to_owned().into(),
             pass,
             observed: observed.into(),
         };

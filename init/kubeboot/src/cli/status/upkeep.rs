@@ -2,7 +2,8 @@
 
 use model::certificates::UnixSeconds;
 use model::certificates::expiry::CertificateStatus;
-use model::health::{HealthCheckResult, parse_node, upkeep};
+use model::check::CheckId;
+use model::health::{HealthCheckResult, Outcome, parse_node, upkeep};
 use model::kubernetes::containerd::{CNI_CONFIG_DIR, CNI_CONFIG_NAME};
 use model::kubernetes::select_loopback_address;
 
@@ -22,24 +23,33 @@ pub(super) fn run_checks(
     is_api_silent: bool,
 ) -> Vec<HealthCheckResult> {
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
+    let volume_disk = volume_disk::check_disk(root, this_node.settings.addon_values.disk.as_deref());
+    let has_address = tcp::has_address(node.address);
     let results = [
-        ("disk", measure_disk_space(root).ok().map(|disk| upkeep::check_disk(disk, is_control_plane))),
-        ("volume-disk", volume_disk::check_disk(root, this_node.settings.addon_values.disk.as_deref())),
-        ("etcd-space", is_control_plane.then(|| check_etcd(root, this_node)).flatten()),
-        ("authorities", upkeep::check_authorities(certificates, now)),
-        ("address", Some(upkeep::check_address(&node.name, node.address, tcp::has_address(node.address)))),
-        ("backup", (is_control_plane && !is_api_silent).then(|| check_backups(root, this_node, now)).flatten()),
-        ("registration", (!is_api_silent).then(|| check_registration(root, this_node)).flatten()),
+        name_outcome(CheckId::Disk, measure_disk_space(root).ok().map(|it| upkeep::check_disk(it, is_control_plane))),
+        name_outcome(CheckId::VolumeDisk, volume_disk),
+        name_outcome(CheckId::EtcdSpace, is_control_plane.then(|| check_etcd(root, this_node)).flatten()),
+        name_outcome(CheckId::Authorities, upkeep::check_authorities(certificates, now)),
+        name_outcome(CheckId::Address, Some(upkeep::check_address(&node.name, node.address, has_address))),
+        name_outcome(
+            CheckId::Backup,
+            (is_control_plane && !is_api_silent).then(|| check_backups(root, this_node, now)).flatten(),
+        ),
+        name_outcome(CheckId::Registration, (!is_api_silent).then(|| check_registration(root, this_node)).flatten()),
     ];
-    results.into_iter().filter_map(|(check, result)| Some(HealthCheckResult::new(check, result?))).collect()
+    results.into_iter().flatten().collect()
 }
 
-fn check_etcd(root: &SystemRoot, this_node: &ThisNode) -> Option<Result<String, String>> {
+fn name_outcome(check: CheckId, outcome: Option<Result<String, impl ToString>>) -> Option<HealthCheckResult> {
+    Some(HealthCheckResult::new(check, outcome?))
+}
+
+fn check_etcd(root: &SystemRoot, this_node: &ThisNode) -> Option<Outcome> {
     let url = format_client_url(select_loopback_address(this_node.node.address));
-    Some(EtcdClient::new(root, &url).and_then(|client| client.read_status_quickly()).ok()?.check())
+    Some(EtcdClient::new(root, &url).and_then(|client| client.read_status_quickly()).ok()?.check().map_err(Into::into))
 }
 
-fn check_registration(root: &SystemRoot, this_node: &ThisNode) -> Option<Result<String, String>> {
+fn check_registration(root: &SystemRoot, this_node: &ThisNode) -> Option<Outcome> {
     let file = root.path(CNI_CONFIG_DIR).join(CNI_CONFIG_NAME);
     let (config, name) = (files::read_optional(&file).ok()??, &this_node.node.name);
     let node = this_node.api_client(root).ok()?.get_optional(&format!("/api/v1/nodes/{name}")).ok()?;

@@ -74,10 +74,10 @@ pub struct Args {
     #[arg(long, value_name = "SECONDS", value_parser = output::parse_seconds_argument)]
     #[arg(default_value_t = UpgradeOptions::DEFAULT.hold)]
     hold: u32,
-    /// How long health checks may fail before the machine returns to the committed release
+    /// How long health checks may fail before the machine returns to the committed release [default: 240, and up to 720
+    /// while further checks begin to pass]
     #[arg(long, value_name = "SECONDS", value_parser = output::parse_seconds_argument)]
-    #[arg(default_value_t = UpgradeOptions::DEFAULT.timeout)]
-    timeout: u32,
+    timeout: Option<u32>,
     #[command(flatten)]
     drain: DrainArgs,
     /// Output format
@@ -88,7 +88,8 @@ pub struct Args {
 impl Args {
     fn to_options(&self) -> UpgradeOptions {
         let Args { reboot, force, hold, timeout, .. } = *self;
-        UpgradeOptions { reboot, force, hold, timeout, drain_timeout: self.drain.timeout(), ..UpgradeOptions::DEFAULT }
+        UpgradeOptions { reboot, force, hold, drain_timeout: self.drain.timeout(), ..UpgradeOptions::DEFAULT }
+            .with_timeout(timeout)
     }
 }
 

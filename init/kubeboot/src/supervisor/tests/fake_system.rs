@@ -1,5 +1,5 @@
-//! A machine for the supervisor. Its files and its choice of a release at boot are real. Its clock moves only while the
-//! supervisor waits, and a script says what is wrong at each moment.
+//! A machine for trials. Its files and its choice of a release at boot are real. Its clock moves only while the code
+//! waits, and a script says what is wrong at each moment.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -8,20 +8,23 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use model::check::CheckId;
 use model::health::HealthCheckResult;
 use model::paths;
 use model::release::ReleaseVersion;
-use model::settings::Role;
+use model::settings::{Role, Settings};
 use model::slots::{ActiveRelease, ReleaseLocation, Slot, SlotContent, SlotEvent, UnusableReleaseError};
 use model::timeline::StepOutcome;
 use model::upgrade::UpgradeOptions;
+use model::upgrade::checks::ReleaseProcess;
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::SwapStep;
 use model::upgrade::trial::Crash;
 
 use crate::boot::slot::activate_release;
 use crate::cluster::node_removal::RemovalStepError;
-use crate::node::{ThisNode, read_active_release};
+use crate::node::{ThisNode, read_active_release, revision};
+use crate::reconfigure::system::SettingsSystem;
 use crate::release::release_store::StoredRelease;
 use crate::release::sample::TestMachine;
 use crate::release::staging;
@@ -32,8 +35,21 @@ use crate::sys::error::HostError;
 use crate::sys::files;
 use crate::upgrade::observer::TrialObserver;
 use crate::upgrade::probe_pod::ProbePod;
+use crate::upgrade::trial::TrialSystem;
 
-const CHECKS: [&str; 6] = ["program/containerd", "api", "kubelet", "dns", "new-pod", "pod/addon"];
+const CHECKS: [&str; 11] = [
+    "program/containerd",
+    "program/kubelet",
+    "program/kubeboot-balancer",
+    "program/kubeboot-agent",
+    "program/kube-proxy",
+    "program/flanneld",
+    "api",
+    "kubelet",
+    "dns",
+    "new-pod",
+    "pod/addon",
+];
 /// In seconds.
 pub const BOOT_TIME: u64 = 50;
 pub const DRAIN_TIME: u64 = 100;
@@ -50,7 +66,12 @@ pub enum Fault {
     Surroundings(Disturbance),
     /// The kubelet starts the containers of all pods again.
     PodsRestarted,
+    /// A step of a swap fails, or the switch to other settings.
     SwapStep,
+    /// The programs that read changed settings have not restarted.
+    NoRestart,
+    /// The kubelet does not report its settings.
+    NoEffect,
     Boot,
     /// The boot has failed three times, and is repeated.
     RepeatedBoots,
@@ -73,6 +94,8 @@ pub struct Moment {
     /// Whether the release in slot A runs.
     pub is_new: bool,
     pub active: ActiveRelease,
+    /// Whether a revision of the settings is in effect.
+    pub has_revision: bool,
 }
 
 type Script = Box<dyn Fn(&Moment) -> Option<Fault>>;
@@ -86,16 +109,12 @@ pub struct FakeSystem {
     script: RefCell<Script>,
     is_rebooting: Cell<bool>,
     has_read_boot_time: Cell<bool>,
+    pub has_revision: Cell<bool>,
 }
 
 impl FakeSystem {
-    /// Boots a node from its factory release, and requests the trial of `file` in slot A.
-    pub fn request_trial(
-        role: Role,
-        mut file: Vec<u8>,
-        options: UpgradeOptions,
-        emulated: Option<ReleaseVersion>,
-    ) -> Rc<Self> {
+    /// Boots a node from its factory release.
+    pub fn boot_node(role: Role) -> Rc<Self> {
         static FOUNDER: LazyLock<ThisNode> = LazyLock::new(|| create_founder(&TestMachine::create().root));
         let system = Rc::new(FakeSystem {
             machine: TestMachine::create().with_records(&FOUNDER, "one", role),
@@ -104,8 +123,20 @@ impl FakeSystem {
             script: RefCell::new(Box::new(|_| None)),
             is_rebooting: Cell::new(false),
             has_read_boot_time: Cell::new(false),
+            has_revision: Cell::new(false),
         });
         system.boot();
+        system
+    }
+
+    /// Boots a node, and requests the trial of `file` in slot A.
+    pub fn request_trial(
+        role: Role,
+        mut file: Vec<u8>,
+        options: UpgradeOptions,
+        emulated: Option<ReleaseVersion>,
+    ) -> Rc<Self> {
+        let system = Self::boot_node(role);
         let release = system.machine.store_release(&mut file).unwrap();
         staging::request_trial(&system.machine.root, Slot::A, &release, options, emulated, "").unwrap();
         system
@@ -122,10 +153,8 @@ impl FakeSystem {
         script: impl Fn(&Moment) -> Option<Fault> + 'static,
         mut waits: u32,
     ) -> Result<(), String> {
-        *self.script.borrow_mut() = Box::new(script);
-        self.second.set(0);
-        self.actions.take();
-        let start = || Supervisor::new(self.machine.root.clone(), Box::new(self.clone())).unwrap();
+        self.begin_script(script);
+        let start = || Supervisor::new(self.machine.root.clone(), self.clone()).unwrap();
         let mut supervisor = start();
         for _ in 0..MAX_TASKS {
             match catch_unwind(AssertUnwindSafe(|| supervisor.run_next_task())) {
@@ -143,6 +172,12 @@ impl FakeSystem {
             supervisor = start();
         }
         panic!("the supervisor does not come to rest: {}", self.list_states());
+    }
+
+    pub fn begin_script(&self, script: impl Fn(&Moment) -> Option<Fault> + 'static) {
+        *self.script.borrow_mut() = Box::new(script);
+        self.second.set(0);
+        self.actions.take();
     }
 
     pub fn boot(self: &Rc<Self>) {
@@ -168,7 +203,13 @@ impl FakeSystem {
 
     pub fn read_moment(&self) -> Moment {
         let active = read_active_release(&self.machine.root).unwrap();
-        Moment { second: self.second.get(), is_new: active.location == ReleaseLocation::Slot(Slot::A), active }
+        let has_revision = self.has_revision.get();
+        Moment {
+            second: self.second.get(),
+            is_new: active.location == ReleaseLocation::Slot(Slot::A),
+            active,
+            has_revision,
+        }
     }
 
     fn find_fault(&self) -> Option<Fault> {
@@ -199,7 +240,7 @@ impl FakeSystem {
     }
 }
 
-impl System for Rc<FakeSystem> {
+impl TrialSystem for FakeSystem {
     fn now(&self) -> Duration {
         Duration::from_secs(self.second.get())
     }
@@ -214,7 +255,7 @@ impl System for Rc<FakeSystem> {
         }
     }
 
-    fn report_step(&self, _: String, _: StepOutcome, _: Duration) {}
+    fn report_step(&self, _: &str, _: StepOutcome, _: Duration) {}
 
     fn find_disturbance(&self, _: &TrialObserver) -> Option<Disturbance> {
         if let Fault::Surroundings(disturbance) = self.find_fault()? { Some(disturbance) } else { None }
@@ -234,7 +275,7 @@ impl System for Rc<FakeSystem> {
         };
         let run = |check: &str| if check == failing { Err("no answer".to_owned()) } else { Ok(String::new()) };
         let count = CHECKS.len() - usize::from(self.find_fault() == Some(Fault::WorkloadGone));
-        CHECKS[..count].iter().map(|check| HealthCheckResult::new(*check, run(check))).collect()
+        CHECKS[..count].iter().map(|check| HealthCheckResult::new((*check).to_owned(), run(check))).collect()
     }
 
     fn collect_crashes(&self, _: &mut TrialObserver) -> Vec<Crash> {
@@ -242,12 +283,20 @@ impl System for Rc<FakeSystem> {
         vec![Crash { program: program.to_owned(), count: 1, message: "panic".to_owned() }]
     }
 
-    fn await_health(&self, _: &TrialObserver, _: Duration) -> Result<(), HostError> {
-        self.act("recovery", Fault::Check("kubelet"))
-    }
-
     fn is_booting(&self) -> bool {
         false
+    }
+
+    fn reboot(&self) -> Result<(), HostError> {
+        self.actions.borrow_mut().push("reboot");
+        self.is_rebooting.set(true);
+        Ok(())
+    }
+}
+
+impl System for FakeSystem {
+    fn await_health(&self, _: &TrialObserver, _: Duration) -> Result<(), HostError> {
+        self.act("recovery", Fault::Check("kubelet"))
     }
 
     fn read_boot_time(&self) -> u64 {
@@ -302,10 +351,25 @@ impl System for Rc<FakeSystem> {
         let result = if step == SwapStep::Render { self.act("swap", Fault::SwapStep) } else { Ok(()) };
         result.map_err(|error| Crash { program: "kubeboot".to_owned(), count: 1, message: error.to_string() })
     }
+}
 
-    fn reboot(&self) -> Result<(), HostError> {
-        self.actions.borrow_mut().push("reboot");
-        self.is_rebooting.set(true);
-        Ok(())
+impl SettingsSystem for FakeSystem {
+    fn switch_settings(&self, _: &ThisNode, (_, to): (&Settings, &Settings), is_return: bool) -> Result<(), HostError> {
+        revision::save_effective_settings(&self.machine.root, to)?;
+        self.has_revision.set(to.revision.is_some());
+        self.act(if is_return { "return" } else { "switch" }, Fault::SwapStep)
+    }
+
+    fn check_restart(&self, program: &str, _: [&[ReleaseProcess]; 2]) -> HealthCheckResult {
+        let is_old = self.find_fault() == Some(Fault::NoRestart);
+        HealthCheckResult::new(CheckId::program(program), if is_old { Err("it is old") } else { Ok(String::new()) })
+    }
+
+    fn check_effects(&self, _: &ThisNode) -> Vec<HealthCheckResult> {
+        let differs = self.find_fault() == Some(Fault::NoEffect);
+        vec![HealthCheckResult::new(
+            CheckId::KubeletConfig,
+            if differs { Err("it differs") } else { Ok(String::new()) },
+        )]
     }
 }

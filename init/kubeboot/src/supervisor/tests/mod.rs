@@ -1,6 +1,6 @@
 //! Runs the supervisor from a request to its verdict, with the options that users get: a hold of 60 s and a timeout of
 //! 240 s.
 
-mod fake_system;
+pub(crate) mod fake_system;
 mod minor;
 mod trial;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use model::check::{CheckId, FailureCause};
 use model::settings::Role;
 use model::slots::{Slot, SlotEvent};
 use model::upgrade::UpgradeOptions;
@@ -9,6 +10,7 @@ use model::upgrade::os_image::BootEntry;
 use model::upgrade::surroundings::Disturbance;
 
 use crate::release::sample::build_release;
+use crate::release::slot_table;
 use crate::supervisor::os_image::judge_fallback;
 use crate::supervisor::tests::fake_system::{BOOT_TIME, DRAIN_TIME, FakeSystem, Fault, Moment};
 use crate::supervisor::trial::LEASE_LOST;
@@ -96,6 +98,54 @@ fn crashes_condemn_the_release_before_the_timeout() {
     ] {
         assert_outcome(&upgrade(LIVE, move |at| at.is_new.then(|| fault.clone())), "trial suspect condemned", reason);
     }
+}
+
+#[test]
+fn verdict_has_a_typed_cause() {
+    for (fault, cause) in [
+        (Fault::Check("dns"), FailureCause::Timeout { check: Some(CheckId::Dns) }),
+        (Fault::Crash("containerd"), FailureCause::Crash { program: "containerd".into() }),
+    ] {
+        let table = upgrade(LIVE, move |at| at.is_new.then(|| fault.clone())).machine.read_table();
+        assert_eq!(table.verdicts.into_values().map(|verdict| verdict.cause).collect::<Vec<_>>(), [Some(cause)]);
+    }
+}
+
+/// The committed release needs 200 s, which is too slow only for a suspect that ran out of time.
+#[test]
+fn suspect_is_judged_by_its_cause_and_without_one_by_its_sentence() {
+    let (timeout, crash) = ("after 240 s, the check api fails: no answer", "etcd keeps failing after 2 s: panic");
+    for (reason, cause, is_condemned) in [
+        (timeout, None, false),
+        (crash, None, true),
+        (crash, Some(FailureCause::Timeout { check: None }), false),
+        (timeout, Some(FailureCause::Boot), true),
+    ] {
+        let node = request(Role::Worker, LIVE);
+        let suspect = slot_table::update_slots(&node.machine.root, |slots| {
+            let release = (Slot::A, slots.slots[&Slot::A].digest);
+            slots.slots.get_mut(&Slot::A).unwrap().baseline = Some([CheckId::Api].into());
+            slots.apply_event(release, SlotEvent::Start, "", 0)?;
+            slots.apply_event(release, SlotEvent::Fail, reason, 0)?;
+            slots.history.last_mut().unwrap().cause = cause.clone();
+            Ok(())
+        });
+        suspect.unwrap();
+        node.supervise(|at| (at.second < 200).then_some(Fault::Check("api"))).unwrap();
+        assert_eq!(node.list_states().ends_with("condemned"), is_condemned, "{reason}, {cause:?}");
+    }
+}
+
+#[test]
+fn progress_extends_only_the_default_timeout() {
+    let start_slowly = |at: &Moment| match at.second {
+        ..230 if at.is_new => Some(Fault::Check("kubelet")),
+        ..300 if at.is_new => Some(Fault::Check("new-pod")),
+        _ => None,
+    };
+    assert_outcome(&upgrade(LIVE, start_slowly), "trial committed", "passed after 300.0 s, and kept passing for 60 s");
+    let given = upgrade(LIVE.with_timeout(Some(240)), start_slowly);
+    assert_outcome(&given, "trial suspect condemned", "after 240 s, the check new-pod fails: no answer");
 }
 
 #[test]
