@@ -24,9 +24,11 @@ use crate::wait::{PollOutcome, wait_until};
 mod addons;
 mod baseline;
 mod install;
+mod swap;
 
 pub use addons::measure_addons;
 pub use install::measure_installations;
+pub use swap::measure_swap;
 
 /// How many pairs of boot and baseline are measured.
 const MEASURED_PAIRS: usize = 5;

@@ -135,6 +135,8 @@ enum Benchmark {
     Addons,
     /// Time to install from a stick, as a multiple of that of dd
     Install,
+    /// Time of a lone control plane's live swap, as a multiple of its first boot
+    Swap,
 }
 
 /// A run leaves out the extras that would end later than this after its start, as on a slow host or with empty caches.
@@ -175,6 +177,7 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
             Benchmark::Ready => benchmark::measure_boots(&lab, &**backend, seed)?,
             Benchmark::Addons => benchmark::measure_addons(&lab, &**backend, seed)?,
             Benchmark::Install => benchmark::measure_installations(&lab, &**backend, seed)?,
+            Benchmark::Swap => benchmark::measure_swap(&lab, &**backend, seed)?,
         }
         return Ok(true);
     }

@@ -31,6 +31,7 @@ mod var_partition;
 mod workload;
 
 pub use power_cut::POWER_CUT_SCENARIO;
+pub(crate) use upgrade::measure_boot_and_swap;
 pub use workload::{PRIVILEGED_NAMESPACE, run_on_only_node};
 
 /// Scenarios about one subject.

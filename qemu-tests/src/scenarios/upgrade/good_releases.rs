@@ -10,8 +10,9 @@ use model::slots::SlotState;
 use model::token::NodeRole;
 
 use crate::machine::Volume;
-use crate::scenario::{TestEnvironment, check_contains, check_ratio};
+use crate::scenario::{TestEnvironment, check_contains, check_ratio, stop_machine};
 use crate::scenarios::admin::create_ssh_key;
+use crate::scenarios::upgrade::addons::await_addons;
 use crate::scenarios::upgrade::broken_releases::{KUBELET_REFUSES_FLAG, check_condemnation};
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
@@ -23,6 +24,17 @@ pub(super) fn check_control_plane(env: &mut TestEnvironment) -> Result<()> {
     cluster.run(&["etcd", "list"], 0, &["upgrade-1"])?;
     check_condemnation(cluster, 3, KUBELET_REFUSES_FLAG, &["--hold=5", "--timeout=600"])?;
     cluster.run(&["rollback"], REFUSED, &["already gone back", "--force"]).map(drop)
+}
+
+/// Returns the seconds of a lone control plane's first boot and of its live swap, each until all health checks pass.
+/// The boot runs from the kernel's start, and the swap from its first restart of a program.
+pub(crate) fn measure_boot_and_swap(env: &mut TestEnvironment) -> Result<(f64, f64)> {
+    let release = build_release(env, &describe_build(2), None)?;
+    let cluster = &mut UpgradeCluster::start(env, &[])?;
+    // The add-ons start after the boot, and would otherwise take their time from the swap.
+    await_addons(cluster)?;
+    let seconds = (cluster.measure_boot()?, cluster.upgrade(&release, &[])?);
+    stop_machine(&mut *cluster.machine).map(|()| seconds)
 }
 
 pub(super) fn check_worker(env: &mut TestEnvironment) -> Result<()> {

@@ -26,6 +26,7 @@ mod years;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+pub(crate) use good_releases::measure_boot_and_swap;
 
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment};
 use crate::test_image::TestRelease;
@@ -160,6 +161,11 @@ pub const SCENARIOS: &[Scenario] = &[
         "Cluster upgrade: five machines take a build in order under load, and wait for a lost control plane",
         5,
         order::check_five_machines,
+    ),
+    define_rollouts(
+        "Cluster upgrade: three control planes take a build with the default timeout",
+        3,
+        order::check_default_timeout,
     ),
     define_rollouts(
         "Cluster upgrade: the holder of the lease dies, is overridden and is caught up; a failure stops the rest",

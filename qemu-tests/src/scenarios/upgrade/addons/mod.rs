@@ -112,7 +112,7 @@ fn read_tutorial_manifests() -> Result<String> {
 }
 
 /// Waits until every add-on is as the settings say, and returns the names of those that are on.
-fn await_addons(cluster: &UpgradeCluster) -> Result<Vec<String>> {
+pub(super) fn await_addons(cluster: &UpgradeCluster) -> Result<Vec<String>> {
     let read = || -> Result<Vec<String>> {
         let text = cluster.client.run_ok(&cluster.key, &["addon", "list", "--output=json"])?;
         let list: model::kubernetes::addons::view::AddOnList = serde_json::from_str(&text)?;
