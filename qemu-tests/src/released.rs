@@ -1,4 +1,4 @@
-//! Builds the image of the last released commit with that commit's own builder, so that tests can start from what
+//! Builds the image of a released commit with that commit's own builder, so that tests can start from what
 //! users have installed.
 
 use std::fs;
@@ -14,10 +14,14 @@ use image_builder::signing_keys::SigningKeyStore;
 
 use crate::git;
 
-/// The commit whose machines must be able to upgrade to this checkout.
-pub const RELEASED_COMMIT: &str = "0dd3f56c761ebf55cca6b7bbd5816b030c7eca4c";
+/// Version 0.1.0, the last released one. Its machines must be able to upgrade to this checkout.
+pub const RELEASED_COMMIT: &str = "843c16f0e8f8528b531f35fbaf1829316b129e15";
+/// Version 0.1.0-beta, the oldest one whose machines must be able to do that.
+pub const BETA_COMMIT: &str = "0dd3f56c761ebf55cca6b7bbd5816b030c7eca4c";
 
-/// The image of [`RELEASED_COMMIT`], and the programs of its release.
+const CACHE_KIND: &str = "released";
+
+/// The image of a released commit, and the programs of its release.
 pub struct ReleasedImage {
     /// The image.
     pub image: OsImage,
@@ -31,24 +35,37 @@ pub struct ReleasedImage {
 
 /// Whether the checkout has the commit. A source archive and a shallow clone do not.
 #[must_use]
-pub fn has_released_commit() -> bool {
-    git::resolve_revision(&format!("{RELEASED_COMMIT}^{{commit}}")).is_some()
+pub fn has_commit(commit: &str) -> bool {
+    git::resolve_revision(&format!("{commit}^{{commit}}")).is_some()
+}
+
+/// Whether the cache has the image of the commit.
+///
+/// # Errors
+/// The signing keys can't be read.
+pub fn has_released_image(cache: &Cache, commit: &str) -> Result<bool> {
+    Ok(cache.root().join(CACHE_KIND).join(compute_cache_key(cache, commit)?.as_str()).exists())
+}
+
+fn compute_cache_key(cache: &Cache, commit: &str) -> Result<CacheKey> {
+    let keys = SigningKeyStore::open(cache)?.public_keys()?;
+    Ok(CacheKey::builder("released image 1").input("commit", commit).input("keys", keys).finish())
 }
 
 /// Builds the image, or takes it from the cache. It trusts the same signing keys as this checkout's images.
+/// Two commits must not be built at once, because cargo gives their crates the same file names.
 ///
 /// # Errors
 /// The checkout lacks the commit, or its builder fails.
-pub fn build_released_image(cache: &Cache) -> Result<ReleasedImage> {
-    let keys = SigningKeyStore::open(cache)?.public_keys()?;
-    let key = CacheKey::builder("released image 1").input("commit", RELEASED_COMMIT).input("keys", keys).finish();
-    let folder = cache.get_or_create("released", &key, EntryCheck::Listing, |folder| {
-        eprintln!("Building the image of commit {RELEASED_COMMIT:.7} (once)");
-        let work = folder.join("work");
-        let builder = compile_builder(cache, &work)?;
-        keep_results(&builder, &work, folder)?;
-        remove_directory(&work)
-    })?;
+pub fn build_released_image(cache: &Cache, commit: &str) -> Result<ReleasedImage> {
+    let folder =
+        cache.get_or_create(CACHE_KIND, &compute_cache_key(cache, commit)?, EntryCheck::Listing, |folder| {
+            eprintln!("Building the image of commit {commit:.7} (once)");
+            let work = folder.join("work");
+            let builder = compile_builder(cache, commit, &work)?;
+            keep_results(&builder, &work, folder)?;
+            remove_directory(&work)
+        })?;
     let version = folder.join("kubernetes");
     Ok(ReleasedImage {
         kubeboot: folder.join("kubeboot"),
@@ -60,10 +77,10 @@ pub fn build_released_image(cache: &Cache) -> Result<ReleasedImage> {
 }
 
 /// Unpacks the commit into `work`, and returns its builder.
-fn compile_builder(cache: &Cache, work: &Path) -> Result<PathBuf> {
+fn compile_builder(cache: &Cache, commit: &str, work: &Path) -> Result<PathBuf> {
     let (archive, source, output) = (work.join("source.tar"), work.join("source"), work.join("target"));
     fs::create_dir_all(&source).with_context(|| format!("can't create {}", source.display()))?;
-    let mut pack = git::build_git_command(&["-c", "tar.umask=022", "archive", RELEASED_COMMIT, "--output"]);
+    let mut pack = git::build_git_command(&["-c", "tar.umask=022", "archive", commit, "--output"]);
     run_command(pack.arg(&archive), "read the released commit")?;
     run_command(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(&source), "unpack the released commit")?;
     let mut build = build_tools_cargo_command(cache, &output);

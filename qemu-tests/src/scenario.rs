@@ -155,10 +155,10 @@ impl<'a> TestEnvironment<'a> {
         })
     }
 
-    /// Returns the lab whose kubeboot is the checkout's. Only machines of the released commit have another one.
+    /// Returns the lab whose kubeboot is the checkout's. Only machines of a released commit have another one.
     #[must_use]
     pub fn checkout_lab(&self) -> &'a Lab {
-        let joining_lab = self.joining_lab.filter(|_| self.requirements.release == TestRelease::Released);
+        let joining_lab = self.joining_lab.filter(|_| self.requirements.release.commit().is_some());
         joining_lab.map_or(self.lab, |(lab, _)| lab)
     }
 

@@ -11,7 +11,7 @@ use image_builder::progress::Progress;
 use image_builder::release::ReleaseInputs;
 use image_builder::tools_tree::ToolsTree;
 
-use crate::released::{build_released_image, has_released_commit};
+use crate::released::{BETA_COMMIT, RELEASED_COMMIT, build_released_image, has_commit};
 
 /// The factory release in the image of a scenario's machines, and the platform that the image is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +27,8 @@ pub enum TestRelease {
     BareMetal,
     /// The image of the last released commit. In a copy without that commit, the checkout's own.
     Released,
+    /// The same for version 0.1.0-beta. No scenario of the core needs it.
+    Beta,
 }
 
 /// The oldest version of Kubernetes that a release can contain.
@@ -42,13 +44,24 @@ impl TestRelease {
             Self::SeparateBinaries => "separate",
             Self::BareMetal => "metal",
             Self::Released => "released",
+            Self::Beta => "beta",
+        }
+    }
+
+    /// The commit whose own builder makes the image, unless that is the checkout.
+    #[must_use]
+    pub fn commit(self) -> Option<&'static str> {
+        match self {
+            Self::Default | Self::OldestKubernetes | Self::SeparateBinaries | Self::BareMetal => None,
+            Self::Released => Some(RELEASED_COMMIT),
+            Self::Beta => Some(BETA_COMMIT),
         }
     }
 
     /// Returns what the release is built from. Builds the separate binaries if it needs them.
     pub(crate) fn prepare_source(self, cache: &Cache) -> Result<ComponentSource> {
         Ok(match self {
-            Self::Default | Self::BareMetal | Self::Released => ComponentSource::default(),
+            Self::Default | Self::BareMetal | Self::Released | Self::Beta => ComponentSource::default(),
             Self::OldestKubernetes => {
                 ComponentSource { kubernetes: Some(OLDEST_KUBERNETES.to_owned()), ..ComponentSource::default() }
             }
@@ -90,8 +103,8 @@ pub fn build_test_image(
     let mut progress = Progress::start();
     let tools = ToolsTree::ensure(cache)?;
     progress.finish_step("tools tree");
-    if release == TestRelease::Released && has_released_commit() {
-        let released = build_released_image(cache)?;
+    if let Some(commit) = release.commit().filter(|commit| has_commit(commit)) {
+        let released = build_released_image(cache, commit)?;
         return Ok(TestImage {
             image: released.image,
             kube_binary: released.kubectl,

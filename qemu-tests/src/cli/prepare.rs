@@ -26,9 +26,11 @@ fn build_components(cache: &Cache) -> Result<()> {
     collect_components(cache, &ComponentSource::default()).map(drop)
 }
 
-/// In a copy without the released commit, there is nothing to build.
-fn build_released_image(cache: &Cache) -> Result<()> {
-    if released::has_released_commit() { released::build_released_image(cache).map(drop) } else { Ok(()) }
+/// Returns one build for each released commit among these releases, as far as this copy has the commit.
+fn define_released_builds(releases: impl Iterator<Item = TestRelease>) -> Vec<Build> {
+    let commits: BTreeSet<_> = releases.filter_map(TestRelease::commit).filter(|it| released::has_commit(it)).collect();
+    let define = |commit| define_build(move |cache| released::build_released_image(cache, commit).map(drop));
+    commits.into_iter().map(define).collect()
 }
 
 /// Starts to build what these scenarios need, while checks run.
@@ -39,9 +41,7 @@ pub(super) fn start_builds(options: &CliOptions, jobs: &[ScenarioJob]) -> Backgr
     let (profile, image) = (options.profile(), options.image.clone());
     let mut first = vec![define_build(build_components)];
     let mut second = vec![define_build(move |cache| build_kubeboot(cache, profile).map(drop))];
-    if jobs.iter().any(|job| job.scenario.requirements.release == TestRelease::Released) {
-        first.push(define_build(build_released_image));
-    }
+    first.extend(define_released_builds(jobs.iter().map(|job| job.scenario.requirements.release)));
     if options.backend != Some(BackendKind::Qemu) {
         second.push(define_build(|_| uml::kernel::get_or_build().map(drop)));
     }
@@ -61,7 +61,8 @@ pub(super) fn prepare(options: &CliOptions, jobs: &[ScenarioJob]) -> Result<()> 
     let needs_conformance_tests = requirements.clone().any(|requirements| requirements.conformance_tests);
     let releases: BTreeSet<_> = requirements.flat_map(Requirements::releases).collect();
     let list_queues = || {
-        let mut first = vec![define_build(build_components), define_build(build_released_image)];
+        let mut first = vec![define_build(build_components)];
+        first.extend(define_released_builds(releases.iter().copied().chain([TestRelease::Released])));
         for release in releases.clone() {
             first.push(define_build(move |cache| collect_components(cache, &release.prepare_source(cache)?).map(drop)));
         }

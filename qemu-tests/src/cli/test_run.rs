@@ -17,7 +17,7 @@ use crate::cleanup::CleanupProcess;
 use crate::lab::{Lab, Labs};
 use crate::machine::Backend;
 use crate::qemu::QemuBackend;
-use crate::released::{RELEASED_COMMIT, has_released_commit};
+use crate::released::{BETA_COMMIT, has_commit, has_released_image};
 use crate::runner::{self, Deadline, HostCapacity, JobOutcome, ScenarioJob};
 use crate::scenario::Schedule;
 use crate::summary::RunSummary;
@@ -39,6 +39,7 @@ const MAX_BOOT_TIME_RATIO: f64 = 20.0;
 /// Reasons why a test was not run.
 pub(super) const UNSUPPORTED: &str = "this kind of machine can't run them";
 const NOT_COMPILED: &str = "upstream's tests are not compiled yet (--prepare --only conformance does that)";
+const NOT_BUILT: &str = "the image of 0.1.0-beta is not built yet (--prepare --only beta does that)";
 const TOO_LATE: &str = "the run would take too long";
 
 /// Returns an error unless this process is allowed to run machines and the cache has enough free space.
@@ -119,8 +120,14 @@ pub(super) fn run_checks_and_scenarios(
             results.summary.add_not_run(job.scenario.name, NOT_COMPILED);
         }
     }
-    if !has_released_commit() && jobs.iter().any(|job| job.scenario.requirements.release == TestRelease::Released) {
-        let reason = format!("this copy lacks commit {RELEASED_COMMIT:.7} (git fetch --unshallow gets it)");
+    if is_whole && !options.long && !has_released_image(&Cache::open()?, BETA_COMMIT)? {
+        for job in jobs.extract_if(.., |job| job.scenario.requirements.release == TestRelease::Beta) {
+            results.summary.add_not_run(job.scenario.name, NOT_BUILT);
+        }
+    }
+    let commits: BTreeSet<_> = jobs.iter().filter_map(|job| job.scenario.requirements.release.commit()).collect();
+    for commit in commits.into_iter().filter(|commit| !has_commit(commit)) {
+        let reason = format!("this copy lacks commit {commit:.7} (git fetch --unshallow gets it)");
         results
             .summary
             .add_not_run("the released programs: their scenario started from this checkout's image", &reason);

@@ -1,6 +1,7 @@
-//! A cluster that was installed from the last released commit takes the checkout's release, and goes back.
+//! A cluster that was installed from a released commit takes the checkout's release, and goes back.
 
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::hash_file;
@@ -10,10 +11,11 @@ use serde_json::Value;
 use crate::kubectl::Kubectl;
 use crate::machine::network::TestNetwork;
 use crate::machine::{Machine, MachineSpec};
-use crate::released::{RELEASED_COMMIT, has_released_commit};
+use crate::released::{BETA_COMMIT, has_commit};
 use crate::scenario::{READY_TIMEOUT, TestEnvironment, await_configured, check_contains};
 use crate::scenarios::inspection::check_inspections;
 use crate::scenarios::join::{FOUNDER, build_joining_spec};
+use crate::scenarios::upgrade::addons::{POOL, workloads};
 use crate::scenarios::upgrade::backup::{attach_backup, create_backup, create_secret};
 use crate::scenarios::upgrade::cluster::{UpgradeCluster, await_healthy, check_order};
 use crate::scenarios::upgrade::good_releases::check_requests;
@@ -23,6 +25,9 @@ use crate::scenarios::workload::run_on_node;
 use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
 
 const WORKER: &str = "node-1";
+/// The kubelets' `maxPods` in the revision that the old version rolls out, and in that of the new one.
+const OLD_MAX_PODS: u32 = 150;
+const NEW_MAX_PODS: u32 = 200;
 
 /// Whose programs run: those of the released commit, or those of the checkout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,56 +43,88 @@ struct OldData {
     backup: PathBuf,
 }
 
-pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment) -> Result<()> {
+pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment, commit: &str) -> Result<()> {
     let (old, new) = (env.lab.kubeboot.clone(), env.checkout_lab().kubeboot.clone());
-    if has_released_commit() {
-        ensure!(hash_file(&old)? != hash_file(&new)?, "the checkout's kubeboot is that of {RELEASED_COMMIT:.7}");
+    if has_commit(commit) {
+        ensure!(hash_file(&old)? != hash_file(&new)?, "the checkout's kubeboot is that of {commit:.7}");
     } else {
-        println!("       this copy lacks commit {RELEASED_COMMIT:.7}, so the machines start from its own image");
+        println!("       this copy lacks commit {commit:.7}, so the machines start from its own image");
     }
+    // That version has no revisions of the settings, and no add-on but CoreDNS.
+    let is_beta = commit == BETA_COMMIT && has_commit(commit);
+    let pool = if is_beta { String::new() } else { format!("addresses.pool = [\"{POOL}\"]\n") };
+    let check_kept = |cluster: &mut UpgradeCluster, max_pods| match is_beta {
+        true => Ok(()),
+        false => check_revision(cluster, &pool, max_pods).and_then(|()| workloads::check_pods(cluster)),
+    };
     let release = build_release(env, &describe_build(2), None)?;
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
     check_running_kubeboot(cluster, &old)?;
-    if has_released_commit() {
-        cluster.client.program.clone_from(&new);
-        settings::apply(cluster, "kubelet.config.maxPods = 200\n", &[], 2, &["kubeboot upgrade"])?;
-        cluster.client.program.clone_from(&old);
-    }
     let data = create_old_data(cluster)?;
+    if is_beta {
+        cluster.client.program.clone_from(&new);
+        settings::apply(cluster, &render_revision(&pool, OLD_MAX_PODS), &[], 2, &["kubeboot upgrade"])?;
+        cluster.client.program.clone_from(&old);
+    } else {
+        workloads::create_policy(cluster)?;
+        settings::roll_out(cluster, &render_revision(&pool, OLD_MAX_PODS))?;
+        workloads::start_pods(cluster)?;
+    }
     cluster.start_workload()?;
-    let (pods, start) = (cluster.describe_pods(true)?, std::time::Instant::now());
+    check_kept(cluster, OLD_MAX_PODS).context("before the upgrade")?;
 
-    let output = cluster.upgrade_cluster(&release, &["--wait"], 0, &["has ended"])?;
-    check_order(&output, &[(&[FOUNDER, WORKER], "install")])?;
-    check_running_kubeboot(cluster, &new)?;
-    ensure!(cluster.describe_pods(true)? == pods, "a container restarted, or a pod was not ready");
-    check_requests(cluster, start.elapsed().as_secs_f64())?;
+    check_live_upgrade(cluster, &release, &new)?;
+    check_kept(cluster, OLD_MAX_PODS).context("after the upgrade")?;
     cluster.kubectl.run(&["delete", "pod", "client"])?;
     // The old OS image and its supervisor boot the new release.
     cut_power_of_both(cluster)?;
     check_running_kubeboot(cluster, &new)?;
-    check_old_data(cluster, &data, Version::New).context("after the upgrade")?;
+    check_old_data(cluster, &data, Version::New).context("after the new release's first boot")?;
+    check_kept(cluster, OLD_MAX_PODS).context("after the new release's first boot")?;
 
     cluster.client.program.clone_from(&new);
     (0..2).try_for_each(|index| check_inspections(&cluster.client, index, &cluster.key))?;
     let mirror = Mirror::start(cluster.env)?;
-    check_settings(cluster, &mirror).context("settings after the upgrade")?;
+    check_settings(cluster, &pool, &mirror).context("settings after the upgrade")?;
     let output = cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["is rolled back"])?;
     check_order(&output, &[(&[WORKER, FOUNDER], "roll-back")])?;
-    if has_released_commit() {
+    if is_beta {
         cluster.run_on_founder(&["plan"], 2, &["too old for plan"])?;
     }
     cluster.client.program.clone_from(&old);
     check_running_kubeboot(cluster, &old)?;
-    check_old_data(cluster, &data, Version::Old).context("after the rollback")
+    check_old_data(cluster, &data, Version::Old).context("after the rollback")?;
+    check_kept(cluster, NEW_MAX_PODS).context("after the rollback")
+}
+
+/// Both machines swap to the `new` kubeboot, and no pod notices.
+fn check_live_upgrade(cluster: &mut UpgradeCluster, release: &str, new: &Path) -> Result<()> {
+    let (pods, start) = (cluster.describe_pods(true)?, Instant::now());
+    let output = cluster.upgrade_cluster(release, &["--wait"], 0, &["has ended"])?;
+    check_order(&output, &[(&[FOUNDER, WORKER], "install")])?;
+    check_running_kubeboot(cluster, new)?;
+    let after = cluster.describe_pods(true)?;
+    ensure!(after == pods, "a container restarted, or a pod was not ready: {pods} became {after}");
+    check_requests(cluster, start.elapsed().as_secs_f64())
+}
+
+/// `pool` is the line of that setting, or empty.
+fn render_revision(pool: &str, max_pods: u32) -> String {
+    format!("{pool}kubelet.config.maxPods = {max_pods}\n")
+}
+
+/// The cluster has the revision's text, and both kubelets run with it.
+fn check_revision(cluster: &mut UpgradeCluster, pool: &str, max_pods: u32) -> Result<()> {
+    cluster.run_on_founder(&["settings", "get"], 0, &[render_revision(pool, max_pods).trim()])?;
+    [FOUNDER, WORKER].iter().try_for_each(|node| settings::await_max_pods(cluster, node, max_pods))
 }
 
 /// The cluster takes a good revision of its settings, and the worker undoes a bad one.
-fn check_settings(cluster: &mut UpgradeCluster, mirror: &Mirror) -> Result<()> {
-    let (pods, start) = (cluster.describe_pods(false)?, std::time::Instant::now());
-    let good = format!("kubelet.config.maxPods = 200\n{}", mirror.render_setting());
+fn check_settings(cluster: &mut UpgradeCluster, pool: &str, mirror: &Mirror) -> Result<()> {
+    let (pods, start) = (cluster.describe_pods(false)?, Instant::now());
+    let good = render_revision(pool, NEW_MAX_PODS) + &mirror.render_setting();
     check_order(&settings::roll_out(cluster, &good)?, &[(&[FOUNDER, WORKER], "configure")])?;
-    [FOUNDER, WORKER].iter().try_for_each(|node| settings::await_max_pods(cluster, node, 200))?;
+    check_revision(cluster, pool, NEW_MAX_PODS)?;
 
     let bad = good + &settings::render_part(&[WORKER], CRASHING_KUBELET);
     let failure = format!("{WORKER}: configure failed");

@@ -28,6 +28,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 pub(crate) use good_releases::measure_boot_and_swap;
 
+use crate::released::{BETA_COMMIT, RELEASED_COMMIT};
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment};
 use crate::test_image::TestRelease;
 
@@ -58,19 +59,29 @@ const fn define_minor(name: &'static str, machine_count: u8, run: fn(&mut TestEn
     scenario
 }
 
+/// A founder and a worker of the released commit, and now and then a third machine of either version.
+const FROM_RELEASED: Requirements = Requirements {
+    machine_count: 3,
+    light_machine_count: 2,
+    release: TestRelease::Released,
+    joining_release: Some(TestRelease::Default),
+    timeout: Duration::from_secs(35 * 60),
+    ..ONE_MACHINE
+};
+
 /// The scenarios of this module.
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
-        name: "A cluster installed from the released commit takes this checkout, serves a workload, and goes back",
-        requirements: Requirements {
-            machine_count: 3,
-            light_machine_count: 2,
-            release: TestRelease::Released,
-            joining_release: Some(TestRelease::Default),
-            ..ONE_MACHINE
-        },
+        name: "A cluster installed from the released commit takes this checkout, keeps all that it has, and goes back",
+        requirements: FROM_RELEASED,
         schedule: Schedule::Core,
-        run: from_released::check_upgrade_and_rollback,
+        run: |env| from_released::check_upgrade_and_rollback(env, RELEASED_COMMIT),
+    },
+    Scenario {
+        name: "A cluster installed from 0.1.0-beta takes this checkout, serves a workload, and goes back",
+        requirements: Requirements { release: TestRelease::Beta, ..FROM_RELEASED },
+        schedule: Schedule::Extra(14),
+        run: |env| from_released::check_upgrade_and_rollback(env, BETA_COMMIT),
     },
     define(
         "Upgrade: a lone control plane swaps while pods run, and leaves a broken release",
@@ -195,9 +206,9 @@ pub const SCENARIOS: &[Scenario] = &[
         os_image::check_images,
     ),
     {
-        let name = "Settings: a cluster from the released commit takes maxPods, a mirror and OIDC by one command";
+        let name = "Settings: a cluster from 0.1.0-beta takes maxPods, a mirror and OIDC by one command";
         let mut scenario = define_rollouts(name, 2, settings::keys::check_keys);
-        scenario.requirements.release = TestRelease::Released;
+        scenario.requirements.release = TestRelease::Beta;
         scenario.requirements.joining_release = Some(TestRelease::Default);
         scenario
     },

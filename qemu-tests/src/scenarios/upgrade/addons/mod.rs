@@ -10,6 +10,7 @@ mod policies;
 mod prometheus;
 mod servers;
 mod storage;
+pub(super) mod workloads;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -27,7 +28,7 @@ use crate::scenarios::workload::run_on_node;
 use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
 
 /// Unused addresses of the test's network.
-const POOL: &str = "10.77.0.240-10.77.0.250";
+pub(super) const POOL: &str = "10.77.0.240-10.77.0.250";
 const FIRST_OF_POOL: &str = "10.77.0.240";
 
 type Case<'a> = &'a dyn Fn(&mut UpgradeCluster) -> Result<()>;

@@ -11,20 +11,22 @@ use crate::scenarios::join::FOUNDER;
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 
-/// `web` admits only `friend`, and `mute` may connect to nobody.
-const POLICIES: &str = "
+/// `web` admits only `friend`.
+const WEB_POLICY: &str = "
 {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
  spec: {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {matchLabels: {app: friend}}}]}]}}
----
+";
+/// `mute` may connect to nobody.
+pub(super) const MUTE_POLICY: &str = "
 {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: mute},
  spec: {podSelector: {matchLabels: {app: mute}}, policyTypes: [Egress]}}
 ";
 const SERVER: &str = "exec httpd -f -p 80 -h /www";
-const WEB: &str = "10.96.0.80";
+pub(super) const WEB: &str = "10.96.0.80";
 const OPEN: &str = "10.96.0.81";
 
 /// Logs the uptime and the result of each request. The first one is the container's first instruction.
-fn start_client(kubectl: &Kubectl, name: &str, node: &str, server: &str) -> Result<()> {
+pub(super) fn start_client(kubectl: &Kubectl, name: &str, node: &str, server: &str) -> Result<()> {
     // A busy machine may take seconds to answer. The others try often, to find a moment without their policy.
     let seconds = if ["friend", "free"].contains(&name) { 15 } else { 1 };
     let request =
@@ -33,18 +35,21 @@ fn start_client(kubectl: &Kubectl, name: &str, node: &str, server: &str) -> Resu
     start_pod(kubectl, &build_pod(name, node, &script))
 }
 
+pub(super) fn check_never_answered(kubectl: &Kubectl, client: &str) -> Result<()> {
+    let log = await_text(kubectl, &["logs", client], "silent")?;
+    ensure!(!log.contains("answered"), "{client} got through: {log}");
+    Ok(())
+}
+
 fn check_isolation(kubectl: &Kubectl) -> Result<()> {
-    for client in ["stranger", "mute"] {
-        let log = await_text(kubectl, &["logs", client], "silent")?;
-        ensure!(!log.contains("answered"), "{client} got through: {log}");
-    }
+    ["stranger", "mute"].iter().try_for_each(|client| check_never_answered(kubectl, client))?;
     await_text(kubectl, &["logs", "friend", "--tail=1"], "answered").map(drop)
 }
 
 pub(super) fn check_new_pods(cluster: &mut UpgradeCluster) -> Result<()> {
     await_addons(cluster)?;
     let kubectl = &cluster.kubectl;
-    kubectl.apply(POLICIES)?;
+    [WEB_POLICY, MUTE_POLICY].iter().try_for_each(|policy| kubectl.apply(policy))?;
     for (name, node, address) in [("web", WORKER, WEB), ("open", FOUNDER, OPEN)] {
         let spec = json!({"selector": {"app": name}, "clusterIP": address, "ports": [{"port": 80}]});
         kubectl.apply(

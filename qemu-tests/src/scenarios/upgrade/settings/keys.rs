@@ -1,4 +1,4 @@
-//! A cluster from the released commit is upgraded, and then takes every kind of setting.
+//! A cluster from 0.1.0-beta, whose OS image knows no revisions, is upgraded, and then takes every kind of setting.
 
 use std::time::Instant;
 
