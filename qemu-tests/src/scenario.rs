@@ -201,6 +201,11 @@ impl<'a> TestEnvironment<'a> {
             let machine = self.start_machine(spec)?;
             let mut founder = self.await_ready(machine)?;
             founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
+            // These add-ons are applied only after Ready, and their first pods create folders in kubeboot's state.
+            for name in ["kube-network-policies", "volume-provisioner"] {
+                let query = ["get", "daemonset", name, "-n", "kube-system", "-o", "jsonpath={.status.numberReady}"];
+                founder.kubectl.wait_for_output(&format!("{name} to run"), READY_TIMEOUT, &query, |it| it == "1")?;
+            }
             stop_machine(&mut *founder.machine)?;
             fs::rename(&disk, target).with_context(|| format!("can't rename {}", disk.display()))
         })?;
