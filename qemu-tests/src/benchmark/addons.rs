@@ -1,4 +1,5 @@
-//! Measures what the default add-ons cost the first boots of a founder and of a worker that follows it.
+//! Measures the first boots of a founder and of a worker that follows it: what the default add-ons cost them, and how
+//! the two compare.
 
 use std::time::Instant;
 
@@ -38,10 +39,17 @@ pub fn measure_addons(lab: &Lab, backend: &dyn Backend, seed: u64) -> Result<()>
         with.push(measure(format!("with-{pair}"), None)?);
         without.push(measure(format!("without-{pair}"), Some("kubeboot.addons=coredns"))?);
     }
+    let find_medians = |index: usize| {
+        [&with, &without].map(|runs| find_median(&mut runs.iter().map(|run| run[index]).collect::<Vec<_>>()))
+    };
     for (index, moment) in MOMENTS.iter().enumerate() {
-        let [with, without] =
-            [&with, &without].map(|runs| find_median(&mut runs.iter().map(|run| run[index]).collect::<Vec<_>>()));
+        let [with, without] = find_medians(index);
         println!("{moment}: {with:.1} s with add-ons, {without:.1} s without, ratio {:.2}", with / without);
+    }
+    for (event, founder, worker) in [("its node is Ready", 0, 2), ("it passes all checks", 1, 3)] {
+        let (founder, worker) = (find_medians(founder), find_medians(worker));
+        let [with, without] = [0, 1].map(|index| worker[index] / founder[index]);
+        println!("the worker ÷ the founder, each until {event}: {with:.2} with add-ons, {without:.2} without");
     }
     Ok(())
 }

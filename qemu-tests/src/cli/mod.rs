@@ -131,7 +131,8 @@ enum BackendKind {
 enum Benchmark {
     /// Time from boot to Ready, as a multiple of a baseline of plain processes
     Ready,
-    /// Time from boot to Ready with the default add-ons, as a multiple of that without them
+    /// Time from boot to Ready with the default add-ons, as a multiple of that without them; and a worker's time,
+    /// as a multiple of its founder's
     Addons,
     /// Time to install from a stick, as a multiple of that of dd
     Install,

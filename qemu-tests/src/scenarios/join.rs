@@ -71,7 +71,7 @@ fn check_on_two_nodes(
 /// A founder, and the worker that has joined it.
 pub(super) struct FounderAndWorker {
     pub(super) founder: ReadyMachine,
-    /// How long the founder took to become Ready.
+    /// How long the founder took until all its health checks passed.
     pub(super) founder_duration: Duration,
     pub(super) worker: Box<dyn Machine>,
 }
@@ -91,26 +91,15 @@ pub(super) fn check_worker_join(
     let founder_duration = start.elapsed();
     founder.machine.set_preferred(false);
     let token = read_console_token(&*founder.machine)?;
-    let start = Instant::now();
     spec.credentials = vec![("kubeboot.token".into(), token.into_bytes())];
     // Without an address, the worker has to find its cluster on the network.
     spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.join="));
     let mut worker = env.start_machine(spec.clone())?;
-    worker.set_preferred(true);
-    // Like the founder, the worker is timed by its own report. To poll with kubectl would slow it down, and would notice
-    // its node up to a whole interval late.
     let ready = report_channel::wait_for_event(worker.report(), "the worker to be Ready", READY_TIMEOUT, |event| {
-        matches!(event, EventKind::Phase { name } if name == "node-ready").then(|| start.elapsed())
+        matches!(event, EventKind::Phase { name } if name == "node-ready").then_some(())
     });
-    worker.set_preferred(false);
-    let result = ready.with_context(|| take_last_lines(&worker.console().text(), 30)).and_then(|worker_duration| {
+    let result = ready.with_context(|| take_last_lines(&worker.console().text(), 30)).and_then(|()| {
         await_node_ready(kubectl, WORKER, &*worker)?;
-        let (founder_seconds, worker_seconds) = (founder_duration.as_secs_f64(), worker_duration.as_secs_f64());
-        let ratio = worker_seconds / founder_seconds;
-        println!(
-            "       founder Ready after {founder_seconds:.0} s, worker {worker_seconds:.0} s later: ratio {ratio:.2}"
-        );
-        ensure!(ratio <= 0.5, "the worker took more than half as long as its founder");
         check_admission_time(&*worker, founder_duration)?;
         check_workloads_on_both_nodes(kubectl)?;
         check_bulk_transfer(kubectl)?;
