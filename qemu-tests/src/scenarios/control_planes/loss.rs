@@ -10,7 +10,7 @@ use model::paths;
 use model::token::NodeRole;
 use serde_json::{Value, json};
 
-use super::agent_usage::check_agent_memory;
+use super::agent_usage::{AgentMemory, check_binary_size, measure_agent};
 use super::balancer_probe::{measure_longest_outage, start_probe};
 use super::leader_leases::{HeldLeases, check_leaders_survive_stall};
 use super::{
@@ -104,7 +104,7 @@ fn check_loss(env: &mut TestEnvironment, lost: ControlPlane, five: FiveMachines,
         ..ControlPlaneLoss::prepare(env, lost, &machines, &kubectl, users)?
     };
     let kubectl = &loss.kubectl;
-    let mut replacement = lose_and_replace_control_plane(env, &loss, &mut machines, &tokens, &images)
+    let (mut replacement, memory) = lose_and_replace_control_plane(env, &loss, &mut machines, &tokens, &images)
         .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
     machines.remove(WORKER).context("the worker was started")?.cut_power()?;
     check_removed_worker_is_rejected(env, &loss, worker_spec)
@@ -117,7 +117,10 @@ fn check_loss(env: &mut TestEnvironment, lost: ControlPlane, five: FiveMachines,
     await_node_ready(kubectl, WORKER, &*worker)?;
     let mut others = machines.into_values();
     let mut next = || others.next().context("three other machines run");
-    stop_machines([&mut *worker, &mut *replacement, &mut *next()?, &mut *next()?, &mut *next()?])
+    stop_machines([&mut *worker, &mut *replacement, &mut *next()?, &mut *next()?, &mut *next()?])?;
+    // These come last, so that a figure above its limit hides no other fault.
+    memory.iter().try_for_each(AgentMemory::check)?;
+    if env.lab.profile == BuildProfile::Shipped { check_binary_size(&env.lab.kubeboot) } else { Ok(()) }
 }
 
 /// The control plane that is lost, and access to the cluster after the loss.
@@ -203,14 +206,14 @@ fn capture_kubeboot(kubectl: &Kubectl, node: &str, arguments: &[&str]) -> String
 }
 
 /// Cuts one control plane's power, checks that the cluster keeps working, and replaces it. Returns the new
-/// machine.
+/// machine, and the agents' memory from before the loss.
 fn lose_and_replace_control_plane(
     env: &mut TestEnvironment,
     loss: &ControlPlaneLoss,
     machines: &mut BTreeMap<&str, Box<dyn Machine>>,
     tokens: &ClusterTokens,
     images: &Volume,
-) -> Result<Box<dyn Machine>> {
+) -> Result<(Box<dyn Machine>, Vec<AgentMemory>)> {
     let kubectl = &loss.kubectl;
     await_mesh_state(kubectl, loss.lost.name, "alive")?;
     // With five nodes in the mesh and all threads of enrolment.
@@ -218,7 +221,8 @@ fn lose_and_replace_control_plane(
     if measured.is_empty() {
         println!("       the agents' memory and processor time are checked only with --shipped");
     }
-    let agents = measured.iter().map(|node| check_agent_memory(kubectl, node)).collect::<Result<Vec<_>>>()?;
+    let (memory, agents): (Vec<_>, Vec<_>) =
+        measured.iter().map(|node| measure_agent(kubectl, node)).collect::<Result<_>>()?;
     for control_plane in CONTROL_PLANES {
         check_no_secret_is_readable(kubectl, control_plane.name, NodeRole::ControlPlane, tokens)?;
     }
@@ -237,7 +241,7 @@ fn lose_and_replace_control_plane(
     leases.check_takeover(kubectl, cut)?;
     // The user still has the kubeconfig from before the loss.
     loss.users.await_working_contexts(&loss.remaining)?;
-    replace_lost_control_plane(env, loss, images)
+    Ok((replace_lost_control_plane(env, loss, images)?, memory))
 }
 
 /// Waits until a worker sees exactly the five nodes in the mesh: `node` in this state, all others alive.
