@@ -18,7 +18,7 @@ pub enum BuildProfile {
     /// As users get it: small and reproducible.
     #[default]
     Shipped,
-    /// For trying an edit: compiled incrementally and without optimisation, and compressed weakly.
+    /// For trying kubeboot or an edit: compiled incrementally and without optimisation, and compressed weakly.
     Quick,
 }
 
@@ -60,13 +60,17 @@ pub fn build_tools_cargo_command(cache: &Cache, output: &Path) -> Command {
     cargo
 }
 
+/// Gives kubeboot's libraries the features that they have in a build of the whole workspace. `cargo rustc` takes only
+/// one package, and would otherwise compile them again.
+pub const QUICK_FEATURES: &str = "--features=protocol/tools";
+
 /// Compiles what has changed, and returns the path of the binary. Only the last step needs to know that the binary is
 /// static, so the libraries are those of the tests.
 fn compile_incrementally(cache: &Cache) -> Result<PathBuf> {
     let output = cache.root().join("target.quick");
     let mut build = build_tools_cargo_command(cache, &output);
     build.current_dir(find_repository_root()).args(["rustc", "--quiet", "--locked", "--profile", "tools"]);
-    build.args(["--package", "kubeboot", "--bin", "kubeboot", "--", "-Cstrip=symbols"]);
+    build.args(["--package", "kubeboot", QUICK_FEATURES, "--bin", "kubeboot", "--", "-Cstrip=symbols"]);
     command::run_command(build.args(STATIC_LINK_FLAGS.split(' ')), "compile kubeboot")?;
     Ok(output.join("tools/kubeboot"))
 }

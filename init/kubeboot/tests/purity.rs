@@ -12,6 +12,7 @@ const EXCEPTIONS: &[&str] = &[
     "image/builder/src/main.rs",
     "image/builder/tests/checkouts.rs",
     "image/builder/tests/layout.rs",
+    "image/builder/tests/shared_libraries.rs",
     "init/kubeboot/benches/balancer.rs",
     "init/kubeboot/benches/bootstrap.rs",
     "init/kubeboot/benches/staging.rs",

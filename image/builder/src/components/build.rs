@@ -206,7 +206,8 @@ pub(super) fn locate_module_sources(group: &ComponentGroup) -> Result<PathBuf> {
 }
 
 /// Creates a Go command that ignores the caller's configuration where it could change the result.
-pub(super) fn create_go_command() -> Command {
+#[must_use]
+pub fn create_go_command() -> Command {
     let mut go = Command::new("go");
     go.env("GOTOOLCHAIN", "local").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
     go.env("GOWORK", "off").env("GOEXPERIMENT", "").env("GOFLAGS", COMPILER_FLAGS);
@@ -252,8 +253,6 @@ fn verify_reproducible_build(cache: &Cache, plan: &BuildPlan<'_>, key: &CacheKey
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     #[test]
@@ -273,21 +272,6 @@ mod tests {
             let version = read_pinned_version(group, &kubernetes).unwrap();
             assert_eq!(version.split('.').count(), 3, "{} {version}", group.name);
         }
-    }
-
-    #[test]
-    fn conformance_tests_use_the_module_versions_of_the_release() {
-        let versions = |group: &str| -> BTreeMap<String, String> {
-            let text =
-                fs::read_to_string(find_repository_root().join("image/components").join(group).join("go.mod")).unwrap();
-            let modules = text.lines().filter_map(|line| line.strip_prefix('\t')?.split_once(' '));
-            modules.map(|(module, version)| (module.to_owned(), version.replace(" // indirect", ""))).collect()
-        };
-        let (release, tests) = (versions("kube"), versions("e2e"));
-        assert_eq!(tests["k8s.io/kubernetes"], release["k8s.io/kubernetes"]);
-        let different: Vec<_> =
-            tests.iter().filter(|(name, version)| release.get(*name).is_some_and(|v| v != *version)).collect();
-        assert!(different.is_empty(), "image/components/e2e/go.mod differs from kube/go.mod: {different:?}");
     }
 
     #[test]

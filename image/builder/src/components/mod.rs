@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+pub use build::create_go_command;
 pub use groups::{COMPONENT_GROUPS, ComponentGroup, InstallDirectory, Program};
 pub use pin::pin_kubernetes;
 pub use versions::{KubernetesVersion, find_kubernetes_version};
@@ -81,7 +82,10 @@ pub fn collect_components(cache: &Cache, source: &ComponentSource) -> Result<Com
 }
 
 /// Builds one group into the cache, unless `source` has its official binaries.
-pub(crate) fn build_component_group(cache: &Cache, source: &ComponentSource, group: &ComponentGroup) -> Result<()> {
+///
+/// # Errors
+/// The build failed.
+pub fn build_component_group(cache: &Cache, source: &ComponentSource, group: &ComponentGroup) -> Result<()> {
     let kubernetes = versions::select_kubernetes_version(source)?;
     if official::find_group_folder(source.official_binaries.as_deref(), group)?.is_none() {
         build::build_group(cache, group, &kubernetes, &build::read_pinned_version(group, &kubernetes)?, false)?;

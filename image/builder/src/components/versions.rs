@@ -39,8 +39,8 @@ pub fn find_kubernetes_version(version: Option<&str>) -> Result<KubernetesVersio
     entry.with_context(|| {
         let (version, known) = (version.unwrap_or("?"), known.join(", "));
         format!(
-            "Kubernetes {version} is not pinned here. Known: {known}. Fix: cargo run --profile tools -p image-builder \
-             -- pin {version}"
+            "Kubernetes {version} is not pinned here. Known: {known}. Fix: cargo run --profile tools \
+             --bin image-builder -- pin {version}"
         )
     })
 }
