@@ -54,7 +54,7 @@ enum Command {
         output: Option<PathBuf>,
     },
     /// Sign an index of the releases and OS images in a folder, which a web server can then offer as a channel
-    #[command(after_help = "Example:\n  cargo run -p image-builder -- channel www/kubeboot")]
+    #[command(after_help = "Example:\n  cargo run --profile tools --bin image-builder -- channel www/kubeboot")]
     Channel {
         folder: PathBuf,
         /// Time after which clusters refuse the index [default: when the last of its files expires]
@@ -133,7 +133,7 @@ struct ReleaseArgs {
     /// Key that signs the release
     #[arg(long, value_enum, default_value = "a")]
     key: SigningKeyName,
-    /// Compile kubeboot incrementally and compress weakly, to try an edit; not for production
+    /// Compile kubeboot without optimisation and compress weakly; the default of image/boot, and not for production
     #[arg(long, conflicts_with = "verify_reproducible")]
     quick: bool,
 }
@@ -255,8 +255,18 @@ impl BuildArgs {
 struct BootArgs {
     #[command(flatten)]
     image: ImageArgs,
+    /// Compile and compress as image/build does, which takes minutes longer. Without it, --quick is the default
+    #[arg(long, conflicts_with = "quick")]
+    shipped: bool,
     #[command(flatten)]
     options: boot::BootOptions,
+}
+
+impl BootArgs {
+    /// Only the shipped build is reproducible.
+    fn is_quick(&self) -> bool {
+        !self.shipped && !self.image.release.source.verify_reproducible
+    }
 }
 
 impl ImageArgs {
@@ -369,7 +379,9 @@ fn run_command(command: Command) -> Result<()> {
             args.validate().unwrap_or_else(|error| error.exit());
             println!("{}", write_image(&cache, args, &mut progress)?.display());
         }
-        Command::Boot(BootArgs { image: args, options }) => {
+        Command::Boot(mut args) => {
+            args.image.release.quick = args.is_quick();
+            let BootArgs { image: args, options, .. } = args;
             // Check the parameters first: building can take half an hour.
             let parameters = ClusterParameters::prepare(&options.parameters, options.workers)?;
             let (tools, image) = build_image(&cache, &args, &mut progress)?;
@@ -459,6 +471,16 @@ mod tests {
         ] {
             assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line}");
         }
+    }
+
+    #[test]
+    fn boot_is_quick_unless_the_shipped_build_is_asked_for() {
+        let is_quick = |line: &str| match Cli::try_parse_from(format!("builder boot {line}").split(' ')).ok()?.command {
+            Command::Boot(args) => Some(args.is_quick()),
+            other => panic!("{other:?}"),
+        };
+        let lines = ["kubeboot.role=init", "--quick", "--shipped", "--verify-reproducible", "--quick --shipped"];
+        assert_eq!(lines.map(is_quick), [Some(true), Some(true), Some(false), Some(false), None]);
     }
 
     #[test]

@@ -23,10 +23,10 @@ pub fn build_programs(cache: &Cache, inputs: &ReleaseInputs, needs_tools: bool) 
         builds.push_back(Box::new(|| build_component_group(cache, &inputs.source, group)));
     }
     // Kubernetes is the first group, and takes as long as all the rest. The builds that often use only one processor
-    // run beside it.
+    // run beside it: first kubeboot, which compiles while Go still downloads.
     builds.insert(1, Box::new(|| build_kubeboot(cache, inputs.profile).map(drop)));
     if needs_tools {
-        builds.insert(1, Box::new(|| ToolsTree::ensure(cache).map(drop)));
+        builds.insert(2, Box::new(|| ToolsTree::ensure(cache).map(drop)));
     }
     run_two_at_a_time(builds)
 }

@@ -27,6 +27,7 @@ use crate::transcript::take_last_lines;
 use crate::wait::{POLL_INTERVAL, PollOutcome, wait_until};
 
 const BOOT_COMMAND: &str = "./image/boot ";
+const QUICK_FLAG: &str = "--quick ";
 const PAGE_FOLDER: &str = "~/tutorial";
 const PAGE_IMAGE: &str = "busybox:1.37";
 /// Longer than the limit of `image/boot`, whose own error says more.
@@ -73,12 +74,12 @@ pub(super) fn run_tutorial(options: CheckOptions) -> Result<TestCounts> {
     SlowClock::install(&cache)?;
     let folder = tempfile::Builder::new().prefix("tutorial-").tempdir_in(cache.root())?.keep();
     fs::copy(build_busybox_archive()?, folder.join("busybox.tar"))?;
-    let quick = if options.profile == BuildProfile::Quick { "--quick " } else { "" };
+    let (shipped, quick) = if options.profile == BuildProfile::Quick { ("", QUICK_FLAG) } else { ("--shipped ", "") };
     let page = read_page()?
         .replace(PAGE_FOLDER, "\"$FOLDER\"/tutorial")
         .replace(PAGE_IMAGE, BUSYBOX_IMAGE)
-        .replace(BOOT_COMMAND, &format!("exec {BOOT_COMMAND}{quick}--image-archive \"$FOLDER\"/busybox.tar "))
-        .replace("./image/release ", &format!("./image/release {quick}"));
+        .replace(BOOT_COMMAND, &format!("exec {BOOT_COMMAND}{shipped}--image-archive \"$FOLDER\"/busybox.tar "))
+        .replace(QUICK_FLAG, quick);
     // Each check has a thread of its own, and this moves only that thread and the programs that it starts.
     unshare(CloneFlags::CLONE_NEWNET).context("can't create a network namespace")?;
     run_command(Command::new("ip").args(["link", "set", "lo", "up"]), "bring the loopback device up")?;
@@ -162,6 +163,7 @@ mod tests {
         let steps = parse_steps(&page);
         let find = |text: &str| steps.iter().position(|step| step.commands.contains(text) && !step.output.is_empty());
         assert_eq!([find(BOOT_COMMAND), find(PAGE_FOLDER)], [Some(0); 2]);
+        assert!(page.contains(&format!("./image/release {QUICK_FLAG}")), "it would compile kubeboot a second time");
         assert!([Some(1), find(PAGE_IMAGE), find("curl "), find("kubeboot upgrade ")].is_sorted());
     }
 

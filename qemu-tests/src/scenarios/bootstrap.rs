@@ -9,6 +9,7 @@ use image_builder::cache::Cache;
 use image_builder::command::run_command;
 use image_builder::find_repository_root;
 use image_builder::hardware::Hardware;
+use image_builder::kubeboot_binary::BuildProfile;
 use image_builder::oci::build_image_archive;
 use image_builder::tools_tree::ToolsTree;
 use model::paths;
@@ -223,6 +224,8 @@ fn check_dhcp_address(kubectl: &Kubectl) -> Result<()> {
 fn check_image_boot_command(env: &mut TestEnvironment) -> Result<()> {
     let summary = env.folder.join("summary.json");
     let mut boot = Command::new(find_repository_root().join("image/boot"));
+    // With the run's profile, the image is in the cache, and no build slows other machines down.
+    boot.args((env.lab.profile == BuildProfile::Shipped).then_some("--shipped"));
     boot.arg("--json").arg(&summary).args(["--once", "kubeboot.role=init"]);
     run_command(&mut boot, "boot a machine with image/boot")?;
     let text = fs::read_to_string(&summary).context("image/boot wrote no summary")?;
