@@ -10,8 +10,9 @@ use crate::timeout;
 /// A function that builds a program into the cache, unless it is there already.
 pub type Build = Box<dyn FnOnce() -> Result<()> + Send>;
 
-/// The nice value of the builds: the lowest priority.
-const NICE_VALUE: i32 = 19;
+/// What is added to the nice value of the first queue, and of the others. All give way to checks, and the first one gets
+/// three times the share of another.
+const NICE_INCREMENTS: (i32, i32) = (14, 19);
 
 /// Queues of builds, each on a thread of its own. Dropping them waits for their end, so that no compiler outlives the
 /// run.
@@ -20,10 +21,13 @@ pub struct BackgroundBuilds {
 }
 
 impl BackgroundBuilds {
-    /// Starts all queues. The builds of one queue run one after the other.
+    /// Starts all queues. The builds of one queue run one after the other. The first queue is for builds that mostly use
+    /// one processor. It has precedence, so that it does not end alone while the other processors idle.
     #[must_use]
     pub fn start(queues: Vec<Vec<Build>>) -> Self {
-        Self { threads: queues.into_iter().map(|builds| std::thread::spawn(|| run_builds(builds))).collect() }
+        let increments = std::iter::once(NICE_INCREMENTS.0).chain(std::iter::repeat(NICE_INCREMENTS.1));
+        let start_queue = |(builds, increment)| std::thread::spawn(move || run_builds(builds, increment));
+        Self { threads: queues.into_iter().zip(increments).map(start_queue).collect() }
     }
 
     /// Waits until all builds have ended. Each has a time limit.
@@ -42,16 +46,16 @@ impl Drop for BackgroundBuilds {
 }
 
 /// A failure is only printed, because the code that needs the program builds it again and returns the error.
-fn run_builds(builds: Vec<Build>) {
-    for error in builds.into_iter().filter_map(|build| run_at_low_priority(build).err()) {
+fn run_builds(builds: Vec<Build>, nice_increment: i32) {
+    for error in builds.into_iter().filter_map(|build| run_at_low_priority(build, nice_increment).err()) {
         eprintln!("A build in the background failed, and is repeated when it is needed: {error:#}");
     }
 }
 
-fn run_at_low_priority(build: Build) -> Result<()> {
+fn run_at_low_priority(build: Build, nice_increment: i32) -> Result<()> {
     timeout::run_with_timeout(BUILD_TIMEOUT, "", move || {
         // On Linux, this changes only the calling thread and the processes that it starts.
-        rustix::process::setpriority_process(None, NICE_VALUE).context("can't lower the priority")?;
+        rustix::process::nice(nice_increment).context("can't lower the priority")?;
         build()
     })
 }
@@ -71,15 +75,21 @@ mod tests {
     }
 
     #[test]
-    fn only_builds_get_the_lowest_priority() {
-        static IN_BUILD: OnceLock<i32> = OnceLock::new();
+    fn only_builds_get_a_low_priority_and_later_queues_the_lowest() {
+        static IN_BUILDS: [OnceLock<i32>; 2] = [OnceLock::new(), OnceLock::new()];
         let before = read_child_nice_value();
-        let record = || {
-            IN_BUILD.get_or_init(read_child_nice_value);
-            Ok(())
+        let record_in = |value: &'static OnceLock<i32>| -> Vec<Build> {
+            vec![Box::new(move || {
+                value.get_or_init(read_child_nice_value);
+                Ok(())
+            })]
         };
-        BackgroundBuilds::start(vec![vec![Box::new(record)]]).wait();
-        assert_eq!((IN_BUILD.get(), read_child_nice_value()), (Some(&NICE_VALUE), before));
+        BackgroundBuilds::start(IN_BUILDS.iter().map(record_in).collect()).wait();
+        let expected = [14, 19].map(|increment| Some((before + increment).min(19)));
+        assert_eq!(
+            (IN_BUILDS.each_ref().map(|value| value.get().copied()), read_child_nice_value()),
+            (expected, before)
+        );
     }
 
     #[test]

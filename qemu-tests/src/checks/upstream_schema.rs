@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::command::{capture_output, run_command};
-use image_builder::components::{ComponentSource, collect_components};
+use image_builder::components::{self, ComponentSource, collect_components};
 use image_builder::find_repository_root;
 
 use super::ONE_PASSED;
@@ -53,9 +53,10 @@ fn generate_schema() -> Result<String> {
     capture_output(&mut generator, &format!("generate {SCHEMA_FILE}"))
 }
 
+/// With the flags of the release, Go compiles its standard library once for both.
 fn create_go_command(subcommand: &str) -> Command {
-    let mut go = Command::new("go");
-    go.current_dir(find_repository_root().join(GENERATOR_FOLDER)).args([subcommand, "."]);
-    go.env("GOTOOLCHAIN", "local").env("GOWORK", "off").env("CGO_ENABLED", "0");
+    let mut go = components::create_go_command();
+    go.current_dir(find_repository_root().join(GENERATOR_FOLDER)).env("CGO_ENABLED", "0");
+    go.args([subcommand, "-trimpath", "."]);
     go
 }

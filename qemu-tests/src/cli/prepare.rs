@@ -1,11 +1,12 @@
-//! The slow builds of a run. Two queues of them keep the processors busy while one links or downloads.
+//! The slow builds of a run. Several queues of them keep the processors busy while one links or downloads.
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
 use image_builder::cache::Cache;
 use image_builder::components::{
-    ComponentSource, build_conformance_tests, build_ec2_metadata_mock, collect_components,
+    COMPONENT_GROUPS, ComponentSource, build_component_group, build_conformance_tests, build_ec2_metadata_mock,
+    collect_components,
 };
 use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
 use image_builder::tools_tree::ToolsTree;
@@ -22,8 +23,10 @@ fn define_build(build: impl FnOnce(&Cache) -> Result<()> + Send + 'static) -> Bu
     Box::new(|| build(&Cache::open()?))
 }
 
-fn build_components(cache: &Cache) -> Result<()> {
-    collect_components(cache, &ComponentSource::default()).map(drop)
+/// Each group is a build with a time limit of its own. With empty caches, all of them together take most of one limit.
+fn define_component_builds() -> Vec<Build> {
+    let define = |group| define_build(move |cache| build_component_group(cache, &ComponentSource::default(), group));
+    COMPONENT_GROUPS.iter().map(define).collect()
 }
 
 /// Returns one build for each released commit among these releases, as far as this copy has the commit.
@@ -39,15 +42,16 @@ pub(super) fn start_builds(options: &CliOptions, jobs: &[ScenarioJob]) -> Backgr
         return BackgroundBuilds::start(Vec::new());
     }
     let (profile, image) = (options.profile(), options.image.clone());
-    let mut first = vec![define_build(build_components)];
-    let mut second = vec![define_build(move |cache| build_kubeboot(cache, profile).map(drop))];
+    // Link-time optimisation and the packing of an image use one processor. Go and the kernel use all the others.
+    let mut first = vec![define_build(move |cache| build_kubeboot(cache, profile).map(drop))];
+    let mut second = define_component_builds();
     first.extend(define_released_builds(jobs.iter().map(|job| job.scenario.requirements.release)));
     if options.backend != Some(BackendKind::Qemu) {
         second.push(define_build(|_| uml::kernel::get_or_build().map(drop)));
     }
     // Named scenarios have no checks to wait for, and build their image at once.
     if options.only.is_empty() {
-        second.push(define_build(move |cache| build_test_image(cache, TestRelease::Default, profile, image).map(drop)));
+        first.push(define_build(move |cache| build_test_image(cache, TestRelease::Default, profile, image).map(drop)));
     }
     BackgroundBuilds::start(vec![first, second])
 }
@@ -61,18 +65,19 @@ pub(super) fn prepare(options: &CliOptions, jobs: &[ScenarioJob]) -> Result<()> 
     let needs_conformance_tests = requirements.clone().any(|requirements| requirements.conformance_tests);
     let releases: BTreeSet<_> = requirements.flat_map(Requirements::releases).collect();
     let list_queues = || {
-        let mut first = vec![define_build(build_components)];
-        first.extend(define_released_builds(releases.iter().copied().chain([TestRelease::Released])));
+        let mut images = vec![define_build(|cache| ToolsTree::ensure(cache).map(drop))];
+        images.extend(define_released_builds(releases.iter().copied().chain([TestRelease::Released])));
+        let mut programs = define_component_builds();
         for release in releases.clone() {
-            first.push(define_build(move |cache| collect_components(cache, &release.prepare_source(cache)?).map(drop)));
+            programs
+                .push(define_build(move |cache| collect_components(cache, &release.prepare_source(cache)?).map(drop)));
         }
         if needs_conformance_tests {
-            first.push(define_build(|cache| build_conformance_tests(cache).map(drop)));
+            programs.push(define_build(|cache| build_conformance_tests(cache).map(drop)));
         }
-        let tools = define_build(|cache| ToolsTree::ensure(cache).map(drop));
         let kernel = define_build(|_| uml::kernel::get_or_build().map(drop));
         let mock = define_build(|cache| build_ec2_metadata_mock(cache).map(drop));
-        vec![first, vec![tools, kernel, mock]]
+        vec![images, programs, vec![kernel, mock]]
     };
     let mut builds = BackgroundBuilds::start(list_queues());
     // The libraries are compiled even if the checkout's own code is half edited.
