@@ -38,7 +38,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
                 let _ = config.map(|config| config.is_window_open(data.len() as u64 * 3600));
             }
             if let Ok(json) = text.parse() {
-                let nodes = [ClusterNode::from_json(&json)];
+                let nodes = [ClusterNode::from_node(&serde_json::from_str(&text).unwrap_or_default())];
                 advance_rollout(&mut UpgradeObject::from_config_map(&json).unwrap_or_default(), &nodes, 0);
             }
         }

@@ -2,6 +2,10 @@
 //!
 //! Nothing here reads a file, asks the clock or opens a connection; clippy and the list of dependencies hold that.
 
+// `api_types!` names a function by one path in all crates.
+extern crate self as model;
+
+pub mod api_objects;
 pub mod archive;
 pub mod certificates;
 pub mod check;

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use crate::api_objects::EndpointSlice;
 use crate::certificates::{UnixSeconds, verification};
 use crate::hex::{decode_hex, encode_hex};
 use crate::newer_data::{ReadError, parse_json};
@@ -169,16 +169,12 @@ impl ApiEndpoints {
 
     /// Reads the ready API servers from the EndpointSlice `default/kubernetes`, in which each API server adds and
     /// removes itself (KEP-752). Returns `None` if there are none.
-    pub fn from_endpoint_slice(slice: &Value) -> Option<Self> {
-        let list = |value: &Value, name: &str| value.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
-        let port = list(slice, "ports").iter().find_map(|port| u16::try_from(port.get("port")?.as_u64()?).ok())?;
+    pub fn from_endpoint_slice(slice: &EndpointSlice) -> Option<Self> {
+        let port = slice.ports.iter().find_map(|port| u16::try_from(port.port?).ok())?;
         // An endpoint without this condition is ready (discovery.k8s.io/v1, EndpointConditions).
-        let is_ready = |endpoint: &Value| endpoint.pointer("/conditions/ready").and_then(Value::as_bool) != Some(false);
-        let ready = list(slice, "endpoints").into_iter().filter(is_ready);
-        let addresses = ready.flat_map(|endpoint| list(&endpoint, "addresses"));
-        let record = ApiEndpoints::new(
-            addresses.filter_map(|address| Some(SocketAddr::new(address.as_str()?.parse().ok()?, port))),
-        );
+        let ready = slice.endpoints.iter().filter(|endpoint| endpoint.conditions.ready != Some(false));
+        let addresses = ready.flat_map(|endpoint| &endpoint.addresses).filter_map(|address| address.parse().ok());
+        let record = ApiEndpoints::new(addresses.map(|address| SocketAddr::new(address, port)));
         (!record.servers.is_empty()).then_some(record)
     }
 
@@ -302,9 +298,12 @@ mod tests {
             "ports": [{"name": "https", "port": 6443}],
         });
         let servers = ["192.0.2.10:6443", "192.0.2.11:6443"].map(|server| server.parse().unwrap());
-        assert_eq!(ApiEndpoints::from_endpoint_slice(&slice), Some(ApiEndpoints::new(servers)));
+        assert_eq!(
+            ApiEndpoints::from_endpoint_slice(&serde_json::from_value(slice).unwrap()),
+            Some(ApiEndpoints::new(servers))
+        );
         for empty in [json!({}), json!({"endpoints": null, "ports": []}), json!({"ports": [{"port": 6443}]})] {
-            assert_eq!(ApiEndpoints::from_endpoint_slice(&empty), None);
+            assert_eq!(ApiEndpoints::from_endpoint_slice(&serde_json::from_value(empty).unwrap()), None);
         }
     }
 

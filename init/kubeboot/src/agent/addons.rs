@@ -3,13 +3,14 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use model::api_objects::CONTROL_PLANE_LABEL;
+use model::api_objects::{Object, format_node_pods_path};
 use model::cluster_upgrade::report::has_older_control_plane;
 use model::cluster_upgrade::settings::find_deciding_revision;
 use model::kubernetes::addons::view::describe_conflict;
 use model::kubernetes::addons::{self, AddOn, coredns, inventory, policies};
 use model::paths;
 use model::timeline::{EventKind, StepOutcome};
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::{info, warn};
 
 use crate::agent::Agent;
@@ -94,10 +95,12 @@ impl Agent<'_> {
     /// machine was off. They would drop pods' connections for good. The agent's sandbox may not change rules.
     pub(super) fn remove_stale_policy_rules(&self) -> TaskResult {
         let (link, node) = (self.root.path(policies::BOOT_LINK), &self.this_node.node.name);
-        let query = format!("fieldSelector=spec.nodeName%3D{node}&labelSelector=k8s-app%3D{}", policies::PROGRAM);
-        if !link.is_symlink()
-            || !self.api().get(&format!("/api/v1/namespaces/kube-system/pods?{query}"))?["items"][0].is_null()
-        {
+        let path = format!(
+            "{}&labelSelector=k8s-app%3D{}",
+            format_node_pods_path(Some("kube-system"), node),
+            policies::PROGRAM
+        );
+        if !link.is_symlink() || !self.api().list::<Object>(&path)?.is_empty() {
             return Ok(Outcome::Done);
         }
         let script =

@@ -29,6 +29,7 @@ use crate::upgrade::cluster::steps::StepHindrance;
 use crate::upgrade::cluster::{distribution, keys, rollout, steps, store};
 use crate::upgrade::settings::{cluster, requests};
 use crate::upgrade::supervisor_channel::read_release_status;
+use model::api_objects::CONTROL_PLANE_LABEL;
 use model::cluster_records::objects::KIND_LABEL;
 use model::cluster_upgrade::holder::judge_step;
 use model::cluster_upgrade::object::UpgradeObject;
@@ -39,7 +40,6 @@ use model::cluster_upgrade::{UpgradeLease, UpgradeState, object};
 use model::console_text::limit_text;
 use model::paths;
 use model::upgrade::scheduled_pod;
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::info;
 
 /// The shortest pause between two rounds.

@@ -101,7 +101,7 @@ impl Agent<'_> {
     /// A restored cluster knows neither the Node nor the record of a worker that joined later. Any enrolment brings the
     /// record back, as long as the worker's statement is valid.
     pub(super) fn restore_record(&self, has_asked: &mut bool) -> TaskResult {
-        if self.api().get_optional(&format!("/api/v1/nodes/{}", self.this_node.node.name))?.is_some() {
+        if self.api().read_node(&self.this_node.node.name)?.is_some() {
             *has_asked = false;
         } else if !*has_asked {
             match self.ask_control_planes() {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
+use model::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH};
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND, TOKEN_KIND};
 use model::kubernetes::addons::admission::{BINDINGS_PATH, POLICIES_PATH};
 use protocol::admin::objects::ADMIN_KIND;
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use tracing::info;
 
 use crate::agent::schedule::Change;
@@ -22,7 +22,6 @@ use crate::sys::{supervise, wait};
 pub const MAX_QUEUED_CHANGES: usize = 256;
 /// Pause before a watch starts again that the server has ended.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-const NODES_PATH: &str = "/api/v1/nodes";
 
 pub fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, Change)> {
     if !is_control_plane {

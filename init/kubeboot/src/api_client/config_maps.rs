@@ -1,8 +1,8 @@
 //! The ConfigMaps in which kubeboot keeps the cluster's records.
 
-use model::cluster_records::objects::NAMESPACE;
+use model::cluster_records::objects::{ConfigMapData, NAMESPACE};
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::api_client::{ApiError, RenewableApiClient};
 use crate::sys::error::HostError;
@@ -44,7 +44,7 @@ impl RenewableApiClient {
 impl ConfigMapApi for RenewableApiClient {
     fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError> {
         let api = self.api();
-        let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+
         let result = match request {
             ApiRequest::Get(name) => {
                 return api
@@ -54,12 +54,12 @@ impl ConfigMapApi for RenewableApiClient {
             }
             ApiRequest::ListByLabel(label, value) => {
                 let selector = format!("{}%3D{value}", label.replace('/', "%2F"));
-                let list = api.get(&format!("{CONFIG_MAPS_PATH}?labelSelector={selector}"));
-                let list = list?;
-                return Ok(ApiResponse::List(list.get("items").and_then(Value::as_array).cloned().unwrap_or_default()));
+                return Ok(ApiResponse::List(api.list(&format!("{CONFIG_MAPS_PATH}?labelSelector={selector}"))?));
             }
             ApiRequest::Create(object) => api.post(CONFIG_MAPS_PATH, object),
-            ApiRequest::Update(object) => api.put(&build_config_map_path(&name(object)), object),
+            ApiRequest::Update(object) => {
+                api.put(&build_config_map_path(ConfigMapData::new(object).object_name()), object)
+            }
             ApiRequest::Delete { name, resource_version } => {
                 api.delete_version(&build_config_map_path(name), resource_version)
             }

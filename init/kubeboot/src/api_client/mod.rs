@@ -1,7 +1,7 @@
 //! A small client for the Kubernetes API: HTTPS with a client certificate, and JSON.
 //!
-//! kubeboot makes few kinds of requests, so it needs no generated types: a manifest is data, and server-side apply
-//! accepts it as it is (Kubernetes API conventions; KEP-555).
+//! kubeboot makes few kinds of requests, so it needs no generated types. It reads into those of [`model::api_objects`].
+//! A manifest is data, and server-side apply accepts it as it is (Kubernetes API conventions; KEP-555).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it is an HTTP client")]
 
 pub mod config_maps;
@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use base64::Engine;
+use model::api_objects::{ApiResource, ApiResourceList, List, Node, Status, format_node_path};
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
 use model::plan::record::ApiEndpoints;
 use reqwest::Method;
@@ -24,6 +25,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tracing::debug;
 use zeroize::Zeroizing;
@@ -125,14 +127,6 @@ impl RenewableApiClient {
     pub fn api(&self) -> Arc<ApiClient> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
-}
-
-/// The resource that serves objects of a kind.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct ApiResource {
-    name: String,
-    namespaced: bool,
-    kind: String,
 }
 
 impl ApiClient {
@@ -273,7 +267,36 @@ impl ApiClient {
     /// # Errors
     /// As [`ApiClient::get`], except for status 404.
     pub fn get_optional(&self, path: &str) -> Result<Option<Value>, ApiError> {
-        not_found_to_none(self.get(path))
+        self.read_optional(path)
+    }
+
+    /// Like [`ApiClient::get`], but keeps only the fields that `T` has.
+    pub fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        self.request_json(self.build_request(Method::GET, path))
+    }
+
+    /// Like [`ApiClient::read`]. Returns none if the object does not exist.
+    pub fn read_optional<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, ApiError> {
+        not_found_to_none(self.read(path))
+    }
+
+    /// Reads the items of a list with one request. A list that grows with the cluster needs [`paging`].
+    pub fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ApiError> {
+        self.list_with_timeout(path, REQUEST_TIMEOUT)
+    }
+
+    pub fn list_with_timeout<T: DeserializeOwned>(&self, path: &str, timeout: Duration) -> Result<Vec<T>, ApiError> {
+        let request = self.build_request(Method::GET, path).timeout(timeout.min(REQUEST_TIMEOUT));
+        self.request_json(request).map(|list: List<T>| list.items)
+    }
+
+    /// Returns none if no Node has this name.
+    pub fn read_node(&self, name: &str) -> Result<Option<Node>, ApiError> {
+        self.read_optional(&format_node_path(name))
+    }
+
+    pub fn patch_node(&self, name: &str, patch: &Value) -> Result<(), ApiError> {
+        self.merge_patch(&format_node_path(name), patch).map(drop)
     }
 
     /// Applies a whole object with server-side apply. kubeboot owns every field that the object has, and takes it over
@@ -361,7 +384,7 @@ impl ApiClient {
     /// [`ApiError::Unreachable`], [`ApiError::ErrorResponse`].
     pub fn delete(&self, path: &str) -> Result<bool, ApiError> {
         let query = format!("{path}?propagationPolicy=Background");
-        Ok(not_found_to_none(self.request_json(self.build_request(Method::DELETE, &query)))?.is_some())
+        Ok(not_found_to_none(self.request_json::<Value>(self.build_request(Method::DELETE, &query)))?.is_some())
     }
 
     /// Returns the path of an object, from its `apiVersion`, `kind`, namespace and name.
@@ -395,15 +418,9 @@ impl ApiClient {
         if let Some(resource) = lock_resources().get(version).and_then(|kinds| kinds.get(kind)) {
             return Ok(Some(resource.clone()));
         }
-        #[derive(Deserialize)]
-        struct ResourceList {
-            resources: Vec<ApiResource>,
-        }
-        let path = build_group_path(version);
-        let Some(response) = self.get_optional(&path)? else { return Ok(None) };
-        let list: ResourceList = serde_json::from_value(response).map_err(|error| self.unreachable_error(error))?;
+        let Some(list) = self.read_optional::<ApiResourceList>(&build_group_path(version))? else { return Ok(None) };
         // Subresources such as `pods/status` have the same kind as their resource.
-        let kinds = list.resources.into_iter().filter(|resource: &ApiResource| !resource.name.contains('/'));
+        let kinds = list.resources.into_iter().filter(|resource| !resource.name.contains('/'));
         let kinds: BTreeMap<String, ApiResource> = kinds.map(|resource| (resource.kind.clone(), resource)).collect();
         let resource = kinds.get(kind).cloned();
         lock_resources().insert(version.to_owned(), kinds);
@@ -428,10 +445,13 @@ impl ApiClient {
         self.request_json(request.header(CONTENT_TYPE, content_type).body(object.to_string()))
     }
 
-    fn request_json(&self, request: RequestBuilder) -> Result<Value, ApiError> {
+    fn request_json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, ApiError> {
         let text = self.read_text(self.expect_success(request.header(ACCEPT, JSON))?)?;
-        serde_json::from_str(&text)
-            .map_err(|_| self.unreachable_error(io::Error::other("expected JSON, found something else")))
+        // The parser's message may quote a Secret.
+        serde_json::from_str(&text).map_err(|error| {
+            let expected = if error.is_data() { "an object of Kubernetes" } else { "JSON" };
+            self.unreachable_error(io::Error::other(format!("expected {expected}, found something else")))
+        })
     }
 
     /// Sends a request. Returns the response, with its body unread, if its status means success.
@@ -446,11 +466,11 @@ impl ApiClient {
             return Ok(response);
         }
         let text = self.read_text(response)?;
-        let value: Value = serde_json::from_str(&text).unwrap_or_default();
+        let Status { message, details, .. } = serde_json::from_str(&text).unwrap_or_default();
         // Only the cause of a denied eviction names its disruption budget.
-        let cause = &value["details"]["causes"][0];
-        let problem = if cause["reason"] == "DisruptionBudget" { cause } else { &value };
-        let message = problem["message"].as_str().unwrap_or(text.trim()).chars().take(500).collect();
+        let budget = details.causes.into_iter().find(|cause| cause.reason == "DisruptionBudget");
+        let message = budget.map_or(message, |cause| cause.message);
+        let message = message.as_deref().unwrap_or(text.trim()).chars().take(500).collect();
         Err(ApiError::ErrorResponse { request: name, status, message })
     }
 }
@@ -471,7 +491,7 @@ fn build_group_path(version: &str) -> String {
     if version.contains('/') { format!("/apis/{version}") } else { format!("/api/{version}") }
 }
 
-fn not_found_to_none(result: Result<Value, ApiError>) -> Result<Option<Value>, ApiError> {
+fn not_found_to_none<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.status() == Some(404) => Ok(None),
@@ -555,7 +575,7 @@ fn read_inline_or_file(
 /// # Errors
 /// The request fails.
 pub fn fetch_api_servers(api: &ApiClient) -> Result<Option<ApiEndpoints>, ApiError> {
-    api.get(API_SERVERS_PATH).map(|slice| ApiEndpoints::from_endpoint_slice(&slice))
+    api.read(API_SERVERS_PATH).map(|slice| ApiEndpoints::from_endpoint_slice(&slice))
 }
 
 #[cfg(test)]

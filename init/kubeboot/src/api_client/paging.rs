@@ -3,8 +3,10 @@
 
 use std::ops::ControlFlow;
 
-use serde_json::Value;
+use model::api_objects::List;
+use serde::de::DeserializeOwned;
 
+use crate::api_client::ApiClient;
 use crate::sys::error::HostError;
 
 /// Pages of this many objects stay below the limit of a response, even if each has all the annotations that it may.
@@ -13,16 +15,16 @@ pub const PAGE_LENGTH: usize = 100;
 const MAX_PAGES: usize = 5000;
 
 /// Calls `visit` for each item of the list at `path`, until it breaks. `get` sends one request.
-pub fn visit_items<E: Into<HostError>>(
-    get: impl Fn(&str) -> Result<Value, E>,
+pub fn visit_items<T, B, E: Into<HostError>>(
+    get: impl Fn(&str) -> Result<List<T>, E>,
     path: &str,
-    mut visit: impl FnMut(&Value) -> ControlFlow<()>,
-) -> Result<ControlFlow<()>, HostError> {
+    mut visit: impl FnMut(T) -> ControlFlow<B>,
+) -> Result<ControlFlow<B>, HostError> {
     let (separator, mut token) = (if path.contains('?') { '&' } else { '?' }, String::new());
     for _ in 0..MAX_PAGES {
         let page = get(&format!("{path}{separator}limit={PAGE_LENGTH}&continue={token}")).map_err(Into::into)?;
-        let flow = page["items"].as_array().into_iter().flatten().try_for_each(&mut visit);
-        page["metadata"]["continue"].as_str().unwrap_or_default().clone_into(&mut token);
+        let flow = page.items.into_iter().try_for_each(&mut visit);
+        token = page.metadata.r#continue;
         if flow.is_break() || token.is_empty() {
             return Ok(flow);
         }
@@ -30,34 +32,51 @@ pub fn visit_items<E: Into<HostError>>(
     Err(HostError::unexpected(format!("{path} has more than {MAX_PAGES} pages")))
 }
 
-/// Returns what `select` makes of the items of the list at `path`.
-pub fn collect_items<T, E: Into<HostError>>(
-    get: impl Fn(&str) -> Result<Value, E>,
-    path: &str,
-    mut select: impl FnMut(&Value) -> Option<T>,
-) -> Result<Vec<T>, HostError> {
-    let mut selected = Vec::new();
-    let _ = visit_items(get, path, |item| {
-        selected.extend(select(item));
-        ControlFlow::Continue(())
-    })?;
-    Ok(selected)
+impl ApiClient {
+    /// Returns what `select` makes of the items of the list at `path`.
+    pub fn collect_items<T: DeserializeOwned, S>(
+        &self,
+        path: &str,
+        mut select: impl FnMut(T) -> Option<S>,
+    ) -> Result<Vec<S>, HostError> {
+        let mut selected = Vec::new();
+        self.find_item(path, |item| {
+            selected.extend(select(item));
+            None::<()>
+        })?;
+        Ok(selected)
+    }
+
+    /// Returns the first result of `select`, and reads no further.
+    pub fn find_item<T: DeserializeOwned, S>(
+        &self,
+        path: &str,
+        mut select: impl FnMut(T) -> Option<S>,
+    ) -> Result<Option<S>, HostError> {
+        let visit = |item| select(item).map_or(ControlFlow::Continue(()), ControlFlow::Break);
+        Ok(visit_items(|path| self.read(path), path, visit)?.break_value())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
     use crate::api_client::paging::*;
 
     #[test]
     fn pages_are_followed_to_the_last_one_but_not_for_ever() {
-        let get = |path: &str| match path.strip_prefix("/pods?a=b&limit=100&continue=") {
-            Some("") => Ok(json!({"items": [1, 2], "metadata": {"continue": "next"}})),
-            Some("next") => Ok(json!({"items": [3]})),
-            _ => Ok::<_, HostError>(json!({"metadata": {"continue": "again"}})),
-        };
-        assert_eq!(collect_items(get, "/pods?a=b", Value::as_u64), Ok(vec![1, 2, 3]));
-        assert!(collect_items(get, "/nodes", Value::as_u64).is_err());
+        let (authority, first) = (create_authority(), json!({"items": [1, 2], "metadata": {"continue": "next"}}));
+        let (address, server) =
+            start_server(&authority, vec![(200, first.clone()), (200, json!({"items": [3]})), (200, first.clone())]);
+        let api = create_client(&authority, &address);
+        assert_eq!(api.collect_items("/pods?a=b", Some::<u64>), Ok(vec![1, 2, 3]));
+        assert_eq!(api.find_item("/nodes", |item: u64| (item > 1).then_some(item)), Ok(Some(2)));
+        let paths =
+            ["/pods?a=b&limit=100&continue=", "/pods?a=b&limit=100&continue=next", "/nodes?limit=100&continue="];
+        assert_eq!(server.join().unwrap(), paths.map(|path| format!("GET {path}")));
+        let get_endless = |_: &str| serde_json::from_value::<List<u64>>(first.clone());
+        assert!(visit_items(get_endless, "/nodes", |_| ControlFlow::<()>::Continue(())).is_err());
     }
 }

@@ -46,6 +46,26 @@ fn error_response_contains_the_servers_message() {
 }
 
 #[test]
+fn denied_eviction_names_its_disruption_budget() {
+    let authority = create_authority();
+    let causes = json!([{"reason": "DisruptionBudget", "message": "the budget web needs 2 pods"}]);
+    let (address, server) =
+        start_server(&authority, vec![(429, json!({"message": "no", "details": {"causes": causes}}))]);
+    let error = create_client(&authority, &address).post("/eviction", &json!({})).unwrap_err();
+    assert_eq!(error.to_string(), "POST /eviction was answered with 429: the budget web needs 2 pods");
+    server.join().unwrap();
+}
+
+#[test]
+fn answer_of_another_form_is_an_error_that_does_not_quote_it() {
+    let authority = create_authority();
+    let (address, server) = start_server(&authority, vec![(200, json!({"spec": "s3cr3t"}))]);
+    let error = create_client(&authority, &address).read_node("one").unwrap_err().to_string();
+    assert!(error.ends_with("expected an object of Kubernetes, found something else") && !error.contains("s3cr3t"));
+    assert_eq!(server.join().unwrap(), ["GET /api/v1/nodes/one"]);
+}
+
+#[test]
 fn server_certificate_of_another_authority_is_rejected() {
     let (own, other) = (create_authority(), create_authority());
     let (address, server) = start_server(&other, vec![(200, json!({}))]);

@@ -7,6 +7,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use model::api_objects::{List, Object, Status};
 use reqwest::Method;
 use reqwest::header::ACCEPT;
 use serde::Deserialize;
@@ -52,13 +53,7 @@ enum WatchEvent {
     Modified,
     Deleted,
     Bookmark,
-    Error { object: ErrorStatus },
-}
-
-#[derive(Deserialize)]
-struct ErrorStatus {
-    code: u16,
-    message: String,
+    Error { object: Status },
 }
 
 impl ApiClient {
@@ -74,8 +69,7 @@ impl ApiClient {
     ) -> Result<ControlFlow<()>, ApiError> {
         let WatchTarget { path, selector, ignores_updates } = target;
         // Without a version to start from, the server would first send every object.
-        let list = self.get(&format!("{path}?limit=1&{selector}"))?;
-        let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default();
+        let version = self.read::<List<Object>>(&format!("{path}?limit=1&{selector}"))?.metadata.resource_version;
         let seconds = MIN_WATCH_SECONDS + u64::from(u8::from_be_bytes(random::generate_bytes()));
         let query = format!("{path}?watch=true&resourceVersion={version}&timeoutSeconds={seconds}&{selector}");
         let request = self.build_request(Method::GET, &query).header(ACCEPT, METADATA_ONLY);
@@ -91,7 +85,8 @@ impl ApiClient {
                 WatchEvent::Bookmark => {}
                 WatchEvent::Modified if *ignores_updates => {}
                 WatchEvent::Added | WatchEvent::Modified | WatchEvent::Deleted => flow = on_change(),
-                WatchEvent::Error { object: ErrorStatus { code, message } } => {
+                WatchEvent::Error { object: Status { code, message, .. } } => {
+                    let message = message.unwrap_or_default();
                     return Err(ApiError::ErrorResponse { request: format!("WATCH {path}"), status: code, message });
                 }
             }

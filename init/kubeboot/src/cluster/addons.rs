@@ -1,9 +1,8 @@
 //! Finds out which add-ons the cluster is to have, and how they are.
 
+use model::api_objects::ObjectReference;
 use model::cluster_upgrade::UpgradeState;
-use model::kubernetes::addons::inventory::{
-    self, INVENTORY_LABEL, INVENTORY_PREFIX, ObjectReference, belongs_to_addon,
-};
+use model::kubernetes::addons::inventory::{self, INVENTORY_LABEL, INVENTORY_PREFIX, belongs_to_addon};
 use model::kubernetes::addons::selection::{CONFIG_MAPS_PATH, FIRST_VALUES};
 use model::kubernetes::addons::view::{AddOnList, AddOnStatus, count_pods};
 use model::kubernetes::addons::{ADDONS, AddOn, AddOnInputs, DEFINITIONS_PATH, coredns, rbac, storage};

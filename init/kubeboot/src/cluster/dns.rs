@@ -1,14 +1,12 @@
 //! Does what [`model::kubernetes::addons::coredns::upkeep`] decides.
 
-use std::ops::ControlFlow;
-
+use model::api_objects::ObjectReference;
+use model::api_objects::{NODES_PATH, Node, Pod};
 use model::kubernetes::addons::AddOn;
 use model::kubernetes::addons::coredns::{self, upkeep};
-use model::node_removal::{Pod, build_eviction};
-use serde_json::Value;
+use model::node_removal::{PodReference, build_eviction};
 use tracing::info;
 
-use crate::api_client::paging::{collect_items, visit_items};
 use crate::api_client::{ApiClient, ApiError, FIELD_MANAGER};
 use crate::sys::error::{Context, HostError};
 use crate::sys::files;
@@ -22,8 +20,8 @@ const KNOWN_NAME_SERVERS: &str = "/run/kubeboot/name-servers";
 /// Leaves to the admin what the admin has changed in CoreDNS's Deployment.
 pub fn keep_admins_changes(api: &ApiClient, addons: &mut [AddOn]) -> Result<(), ApiError> {
     let objects = addons.iter_mut().filter(|addon| addon.name == coredns::NAME).flat_map(|addon| &mut addon.objects);
-    for deployment in objects.filter(|object| object["kind"] == "Deployment") {
-        let existing = api.get_optional(upkeep::DEPLOYMENT_PATH)?.unwrap_or_default();
+    for deployment in objects.filter(|object| ObjectReference::from_object(object).kind == "Deployment") {
+        let existing = api.read_optional(upkeep::DEPLOYMENT_PATH)?.unwrap_or_default();
         upkeep::leave_out_admins_fields(deployment, &existing, FIELD_MANAGER);
     }
     Ok(())
@@ -31,22 +29,14 @@ pub fn keep_admins_changes(api: &ApiClient, addons: &mut [AddOn]) -> Result<(), 
 
 /// Evicts one replica if all are on one node, and another node may take it. `tried` has those two nodes of the last
 /// attempt: the scheduler may know a reason against the other one, so the same move is not tried again.
-pub fn spread_replicas(api: &ApiClient, tried: &mut Option<(String, Value)>) -> Result<(), HostError> {
-    let pods = collect_items(|path| api.get(path), upkeep::PODS_PATH, |pod| Some(pod.clone()))?;
+pub fn spread_replicas(api: &ApiClient, tried: &mut Option<(String, String)>) -> Result<(), HostError> {
+    let pods = api.collect_items(upkeep::PODS_PATH, Some)?;
     let Some((pod, crowded)) = upkeep::find_crowded_pod(&pods) else {
         *tried = None;
         return Ok(());
     };
-    let mut attempt = None;
-    let _ = visit_items(
-        |path| api.get(path),
-        "/api/v1/nodes",
-        |node| {
-            let name = &node["metadata"]["name"];
-            attempt = (*name != crowded && upkeep::accepts_coredns(node)).then(|| (crowded.to_owned(), name.clone()));
-            if attempt.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        },
-    )?;
+    let accepts = |node: &Node| node.metadata.name != crowded && upkeep::accepts_coredns(node);
+    let attempt = api.find_item(NODES_PATH, |node| accepts(&node).then(|| (crowded.to_owned(), node.metadata.name)))?;
     if std::mem::replace(tried, attempt) == *tried || tried.is_none() {
         return Ok(());
     }
@@ -67,7 +57,7 @@ pub fn follow_name_servers(root: &SystemRoot, api: &ApiClient, node: &str) -> Re
         Some(known) if known == current.as_bytes() || current.is_empty() => return Ok(()),
         Some(_) => {
             let query = format!("{}&fieldSelector=spec.nodeName%3D{node}", upkeep::PODS_PATH);
-            let pods = collect_items(|path| api.get(path), &query, |pod| Some(pod.clone()))?;
+            let pods = api.collect_items(&query, Some)?;
             pods.iter().try_for_each(|pod| evict_pod(api, pod, "the machine has other name servers"))?;
         }
         None => {}
@@ -75,8 +65,8 @@ pub fn follow_name_servers(root: &SystemRoot, api: &ApiClient, node: &str) -> Re
     files::write_volatile(&path, current.as_bytes(), 0o644).context(KNOWN_NAME_SERVERS)
 }
 
-fn evict_pod(api: &ApiClient, pod: &Value, reason: &str) -> Result<(), HostError> {
-    let Some(pod) = Pod::from_json(pod) else { return Ok(()) };
+fn evict_pod(api: &ApiClient, pod: &Pod, reason: &str) -> Result<(), HostError> {
+    let pod = PodReference::new(pod);
     match api.post(&pod.eviction_path(), &build_eviction(&pod)) {
         // Another control plane was first.
         Err(error) if matches!(error.status(), Some(404 | 409)) => Ok(()),

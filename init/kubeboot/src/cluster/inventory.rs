@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use model::api_objects::ObjectReference;
 use model::kubernetes::addons::AddOn;
-use model::kubernetes::addons::inventory::{
-    self, AppliedObjects, INVENTORY_LABEL, INVENTORY_PREFIX, Inventory, ObjectReference,
-};
+use model::kubernetes::addons::inventory::{self, AppliedObjects, INVENTORY_LABEL, INVENTORY_PREFIX, Inventory};
 use model::kubernetes::addons::selection::CONFIG_MAPS_PATH;
 use serde_json::{Value, json};
 

@@ -1,14 +1,12 @@
 //! Drains this node, stops its machine, and uncordons it afterwards. A node may do all of that with its own credential.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
-use model::health::takes_pods;
+use model::api_objects::{NODES_PATH, Node, format_node_path};
 use model::paths;
 use protocol::admin::AbortError;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::api_client::paging::visit_items;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
 use crate::node::ThisNode;
@@ -19,16 +17,8 @@ use crate::sys::{files, process};
 
 /// Returns whether pods have another node to move to. A node that is down or cordoned takes none.
 pub fn has_other_nodes(root: &SystemRoot, this_node: &ThisNode) -> Result<bool, HostError> {
-    let api = this_node.api_client(root)?;
-    let found = visit_items(
-        |path| api.get(path),
-        "/api/v1/nodes",
-        |node| {
-            let is_other = node["metadata"]["name"] != this_node.node.name;
-            if is_other && takes_pods(node) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        },
-    );
-    Ok(found?.is_break())
+    let find_other = |node: Node| (node.metadata.name != this_node.node.name && node.takes_pods()).then_some(());
+    Ok(this_node.api_client(root)?.find_item(NODES_PATH, find_other)?.is_some())
 }
 
 /// Cordons this node and evicts its pods, within their disruption budgets. The caller holds [`lock_maintenance`];
@@ -40,9 +30,9 @@ pub fn drain_this_node(
     keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
 ) -> Result<(), RemovalStepError> {
     let api = this_node.api_client(root).context("can't cordon the node")?;
-    let path = format!("/api/v1/nodes/{}", this_node.node.name);
+    let path = format_node_path(&this_node.node.name);
     // A node that an admin has cordoned stays so.
-    if api.get(&path).context("can't cordon the node")?.pointer("/spec/unschedulable") != Some(&Value::Bool(true)) {
+    if !api.read::<Node>(&path).context("can't cordon the node")?.spec.unschedulable {
         files::write_atomic(&root.path(paths::CORDON_MARKER), b"", 0o600).context(paths::CORDON_MARKER)?;
         api.merge_patch(&path, &json!({"spec": {"unschedulable": true}})).context("can't cordon the node")?;
     }
@@ -60,8 +50,7 @@ pub fn uncordon_if_marked(root: &SystemRoot) -> Result<(), HostError> {
         return Ok(());
     }
     let this_node = ThisNode::load(root)?;
-    let patch = json!({"spec": {"unschedulable": null}});
-    this_node.api_client(root)?.merge_patch(&format!("/api/v1/nodes/{}", this_node.node.name), &patch)?;
+    this_node.api_client(root)?.patch_node(&this_node.node.name, &json!({"spec": {"unschedulable": null}}))?;
     files::remove_file(&marker).context(paths::CORDON_MARKER)
 }
 

@@ -1,9 +1,10 @@
 //! Reconciles objects in the cluster with their desired state: admission policies, node labels and leases.
 
+use model::api_objects::ObjectReference;
+use model::api_objects::{Lease, List, NODES_PATH, Node, Object};
 use model::certificates::UnixSeconds;
-use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND};
+use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND, read_resource_version, set_resource_version};
 use model::cluster_upgrade::settings::marks::NodeMarks;
-use model::health::parse_node;
 use model::kubernetes::addons::{self, admission, certificate_requests, node_networks, removed_nodes};
 use model::kubernetes::network;
 use serde_json::{Value, json};
@@ -21,8 +22,7 @@ const MAX_UPDATE_ATTEMPTS: usize = 8;
 /// # Errors
 /// The request fails.
 pub fn count_nodes_up_to_two(api: &ApiClient) -> Result<usize, ApiError> {
-    let nodes = api.get("/api/v1/nodes?limit=2")?;
-    Ok(nodes.get("items").and_then(Value::as_array).map_or(0, Vec::len))
+    Ok(api.list::<Object>(&format!("{NODES_PATH}?limit=2"))?.len())
 }
 
 /// Updates the policy by which the API servers reject removed nodes whose certificates may still be valid at `now`.
@@ -39,9 +39,8 @@ pub fn deny_removed_nodes(api: &ApiClient, now: UnixSeconds) -> Result<(), ApiEr
         // The policy has to be read before the removals. If another control plane denies a node in between, the
         // policy gets another version, and this update fails instead of undoing that one.
         let existing = api.get_optional(&policy_path)?;
-        let list = api.get_optional(&removals_path)?.unwrap_or_default();
-        let items = list.get("items").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        let uids = removed_nodes::collect_denied_uids(items, now);
+        let removals = api.read_optional::<List<Value>>(&removals_path)?.map(|list| list.items).unwrap_or_default();
+        let uids = removed_nodes::collect_denied_uids(&removals, now);
         if existing.is_none() && uids.is_empty() {
             return Ok(());
         }
@@ -109,8 +108,8 @@ fn create_or_replace(
     if is_same(&existing, &wanted) {
         return Ok(());
     }
-    wanted["metadata"]["resourceVersion"] = existing["metadata"]["resourceVersion"].clone();
-    let path = format!("{collection}/{}", wanted["metadata"]["name"].as_str().unwrap_or_default());
+    set_resource_version(&mut wanted, read_resource_version(&existing).as_ref());
+    let path = format!("{collection}/{}", ObjectReference::from_object(&wanted).name);
     api.put(&path, &wanted).map(drop)
 }
 
@@ -119,16 +118,14 @@ fn create_or_replace(
 /// # Errors
 /// The first request that fails.
 pub fn apply_node_labels(api: &ApiClient, node: &str, settings: &model::settings::Settings) -> Result<bool, ApiError> {
-    let Some(existing) = api.get_optional(&format!("/api/v1/nodes/{node}"))? else { return Ok(false) };
+    let Some(existing) = api.read_node(node)? else { return Ok(false) };
     let (mut wanted, marks) = (addons::build_control_plane_labels(settings), NodeMarks::read_record(&existing));
     wanted.iter_mut().for_each(|(key, value)| value.clone_from(marks.labels.get(key).unwrap_or(&value.clone())));
-    let has_label = |(key, value): (&String, &String)| {
-        existing.pointer("/metadata/labels").and_then(|labels| labels.get(key)).and_then(Value::as_str) == Some(value)
-    };
+    let labels = &existing.metadata.labels;
+    let has_all = wanted.iter().all(|(key, value)| labels.get(key) == Some(value));
     // Earlier releases gave every control plane this label. Applying the others removes it, unless an admin has set it.
-    let is_excluded = |labels: &Value| labels.get(addons::EXCLUDED_LABEL).is_some();
-    let must_announce = !settings.addon_values.pool.is_empty() && !is_excluded(&json!(wanted));
-    if !wanted.iter().all(has_label) || (must_announce && is_excluded(&existing["metadata"]["labels"])) {
+    let must_announce = !settings.addon_values.pool.is_empty() && !wanted.contains_key(addons::EXCLUDED_LABEL);
+    if !has_all || (must_announce && labels.contains_key(addons::EXCLUDED_LABEL)) {
         api.apply(&json!({
             "apiVersion": "v1",
             "kind": "Node",
@@ -149,12 +146,12 @@ pub fn assign_first_node_cidr(
     node: &str,
     settings: &model::settings::Settings,
 ) -> Result<bool, ApiError> {
-    let nodes = api.get("/api/v1/nodes?limit=2")?;
-    if nodes.get("items").and_then(Value::as_array).is_none_or(Vec::is_empty) {
+    let nodes: Vec<Node> = api.list(&format!("{NODES_PATH}?limit=2"))?;
+    if nodes.is_empty() {
         return Ok(false);
     }
     if let Some(patch) = network::build_first_node_cidr_patch(&nodes, node, &settings.cluster.pod_cidrs()) {
-        api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch)?;
+        api.patch_node(node, &patch)?;
     }
     Ok(true)
 }
@@ -165,13 +162,14 @@ pub fn assign_first_node_cidr(
 /// # Errors
 /// The request fails.
 pub fn check_node_ready(api: &ApiClient, node: &str, boot_id: &str) -> Result<Result<(), String>, ApiError> {
-    let Some(node_object) = api.get_optional(&format!("/api/v1/nodes/{node}"))? else {
+    let Some(node_object) = api.read_node(node)? else {
         return Ok(Err(format!("the kubelet has not registered {node}")));
     };
-    let observed = parse_node(&node_object);
-    Ok(match observed.ready {
-        _ if observed.boot_id != boot_id => Err("the kubelet has not reported since this boot".to_owned()),
-        Some(ready) if ready.status => Ok(()),
+    Ok(match node_object.find_condition("Ready") {
+        _ if node_object.status.node_info.boot_id != boot_id => {
+            Err("the kubelet has not reported since this boot".to_owned())
+        }
+        Some(ready) if ready.is_true() => Ok(()),
         Some(condition) => Err(format!("{}: {}", condition.reason, condition.message)),
         None => Err("the kubelet has not reported yet".to_owned()),
     })
@@ -185,9 +183,8 @@ pub fn check_node_ready(api: &ApiClient, node: &str, boot_id: &str) -> Result<Re
 pub fn delete_own_leader_leases(api: &ApiClient, node: &str) -> Result<(), ApiError> {
     for name in ["kube-controller-manager", "kube-scheduler"] {
         let path = format!("{LEASES_PATH}/{name}");
-        let lease = api.get_optional(&path)?;
-        let holder = lease.as_ref().and_then(|lease| lease.pointer("/spec/holderIdentity")).and_then(Value::as_str);
-        if holder.and_then(|holder| holder.rsplit_once('_')).is_some_and(|(host, _)| host == node) {
+        let lease: Lease = api.read_optional(&path)?.unwrap_or_default();
+        if lease.spec.holder_identity.rsplit_once('_').is_some_and(|(host, _)| host == node) {
             api.delete(&path)?;
         }
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use model::api_objects::NODES_PATH;
 use model::cluster_upgrade::report::ClusterNode;
 use model::plan::record::ApiEndpoints;
 use protocol::admin::key_line::collect_settings_keys;
@@ -102,9 +103,8 @@ impl MeshController {
     pub fn seek_nodes(&mut self, api: &ApiClient) -> Result<(), ApiError> {
         self.node_addresses.clear();
         if self.this_node.is_control_plane() && !self.handle.status().has_contact {
-            let list = api.get("/api/v1/nodes?limit=100")?;
             let mut nodes: Vec<_> =
-                list["items"].as_array().into_iter().flatten().map(ClusterNode::from_json).collect();
+                api.list(&format!("{NODES_PATH}?limit=100"))?.iter().map(ClusterNode::from_node).collect();
             // Those that were alive last come first.
             nodes.sort_by_key(|node| std::cmp::Reverse(node.heartbeat));
             self.node_addresses.extend(nodes.iter().filter_map(|node| node.address).take(MAX_NODE_SEEDS));

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use model::api_objects::{CONTROL_PLANE_LABEL, List, NODES_PATH, Object};
 use model::certificates::{Sign, UnixSeconds};
 use model::cluster_records::objects::BootstrapTokens;
 use model::cluster_records::{BOOTSTRAP_WINDOW, NodeRecord};
@@ -150,10 +151,8 @@ impl EnrolmentServer {
     /// Reads the releases of the control planes. A machine whose kubelet is newer than the oldest API server is
     /// rejected.
     fn update_releases(&self) -> Result<(), HostError> {
-        let (selector, max) =
-            (api_server_releases::CONTROL_PLANE_LABEL.replace('/', "%2F"), api_server_releases::MAX_CONTROL_PLANES);
-        let path = format!("/api/v1/nodes?labelSelector={selector}&limit={max}");
-        let nodes = self.api.api().get(&path)?;
+        let (selector, max) = (CONTROL_PLANE_LABEL.replace('/', "%2F"), api_server_releases::MAX_CONTROL_PLANES);
+        let nodes: Vec<_> = self.api.api().list(&format!("{NODES_PATH}?labelSelector={selector}&limit={max}"))?;
         let (own_release, name) = (self.release, &self.this_node.node.name);
         let others = api_server_releases::list_other_control_planes(own_release, name, &nodes);
         let range = ReleaseRange::from_control_planes(own_release, &others);
@@ -203,16 +202,16 @@ impl EnrolmentServer {
     fn has_other_nodes(&self, name: &str, count: u64) -> Result<bool, HostError> {
         let api = self.api.api();
         let has_enough = |path: &str| -> Result<bool, HostError> {
-            let list = api.get(&format!("{path}?limit=1"))?;
-            Ok(list["metadata"]["remainingItemCount"].as_u64().unwrap_or_default() + 1 >= count)
+            let list: List<Object> = api.read(&format!("{path}?limit=1"))?;
+            Ok(list.metadata.remaining_item_count + 1 >= count)
         };
-        if api.get_optional(&format!("/api/v1/nodes/{name}"))?.is_some() {
+        if api.read_node(name)?.is_some() {
             return Ok(false);
         }
         let count_records = || -> Result<u64, HostError> {
             Ok(self.store.list_nodes(&mut Vec::new())?.iter().filter(|node| node.record.name != name).count() as u64)
         };
-        Ok(has_enough("/api/v1/nodes")? || (has_enough(CONFIG_MAPS_PATH)? && count_records()? >= count))
+        Ok(has_enough(NODES_PATH)? || (has_enough(CONFIG_MAPS_PATH)? && count_records()? >= count))
     }
 
     /// Starts the server. It runs until the process ends.

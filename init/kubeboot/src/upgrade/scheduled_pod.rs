@@ -1,8 +1,9 @@
 //! The check of a trial that has a pod scheduled onto this node, and reads its log through the API server and the
 //! kubelet ([`model::upgrade::scheduled_pod`]).
 
+use model::api_objects::Status;
 use model::health::Outcome;
-use model::node_removal::Pod;
+use model::node_removal::PodReference;
 use model::upgrade::scheduled_pod::{DAEMON_SET_PATH, NODE_LABEL, PODS_PATH};
 use serde_json::{Value, json};
 
@@ -13,7 +14,7 @@ pub enum ScheduledPod {
     #[default]
     NotRequested,
     /// Has the pods from before the request, which don't count.
-    Requested(Vec<Pod>),
+    Requested(Vec<PodReference>),
     Passed(String),
 }
 
@@ -32,8 +33,8 @@ impl ScheduledPod {
         if let Self::Passed(observed) = self {
             return Ok(Ok(observed.clone()));
         }
-        let list = api.get(&format!("{PODS_PATH}?fieldSelector=spec.nodeName%3D{node}"))?;
-        let mut pods = list["items"].as_array().into_iter().flatten().filter_map(Pod::from_json);
+        let list = api.list(&format!("{PODS_PATH}?fieldSelector=spec.nodeName%3D{node}"))?;
+        let mut pods = list.iter().map(PodReference::new);
         let Self::Requested(earlier) = self else {
             let earlier: Vec<_> = pods.collect();
             earlier.iter().try_for_each(|pod| api.delete(&format!("{PODS_PATH}/{}", pod.name)).map(drop))?;
@@ -41,7 +42,7 @@ impl ScheduledPod {
             *self = Self::Requested(earlier);
             return Ok(Err("the pod was just requested".into()));
         };
-        let Some(Pod { name, .. }) = pods.find(|pod| !earlier.contains(pod)) else {
+        let Some(PodReference { name, .. }) = pods.find(|pod| !earlier.contains(pod)) else {
             // The agent removes a label that it takes for a leftover.
             set_label(api, node, "".into())?;
             return Ok(Err("controller-manager and scheduler have put no pod of kubeboot-trial here".into()));
@@ -50,7 +51,7 @@ impl ScheduledPod {
             // The program prints nothing. A kubelet that can't read the file sends its error in place of the log.
             (200, log) if log.is_empty() => set_label(api, node, Value::Null)?,
             (status, body) => {
-                let message = body.parse::<Value>().ok().and_then(|it| it["message"].as_str().map(str::to_owned));
+                let message = serde_json::from_str::<Status>(&body).unwrap_or_default().message;
                 let message = model::console_text::limit_text(message.as_ref().unwrap_or(&body));
                 return Ok(Err(format!("the log of {name} is answered with {status}: {message}").into()));
             }
@@ -62,5 +63,5 @@ impl ScheduledPod {
 }
 
 fn set_label(api: &ApiClient, node: &str, value: Value) -> Result<(), ApiError> {
-    api.merge_patch(&format!("/api/v1/nodes/{node}"), &json!({"metadata": {"labels": {NODE_LABEL: value}}})).map(drop)
+    api.patch_node(node, &json!({"metadata": {"labels": {NODE_LABEL: value}}}))
 }

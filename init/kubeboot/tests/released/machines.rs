@@ -198,8 +198,10 @@ pub fn parse_embedded(json: &Value) -> Value {
 
 pub fn rollout_goes_on_and_loses_nothing(sample: &Path) {
     let old = read_json(sample);
-    let (mut object, node) =
-        (UpgradeObject::from_config_map(&old["upgrade"]).unwrap(), ClusterNode::from_json(&old["node"]));
+    let (mut object, node) = (
+        UpgradeObject::from_config_map(&old["upgrade"]).unwrap(),
+        ClusterNode::from_node(&serde_json::from_value(old["node"].clone()).unwrap()),
+    );
     let config = object.parse_config().unwrap();
     assert_eq!((config.max_unavailable, config.finish_after, config.options.hold), (2, Some(2 * DAY), 30));
     let lease = read_lease_number(&old["upgrade"], "cp-1").unwrap();

@@ -174,7 +174,11 @@ fn load_rollout_with_newer_node(is_control_plane: bool, is_ready: bool) -> (Upgr
     let mut objects = load_cluster_objects();
     let report = &mut objects["node"]["metadata"]["annotations"][REPORT_ANNOTATION];
     change_embedded(report, "/lease/1", json!("later"));
-    let node = ClusterNode { is_control_plane, is_ready, ..ClusterNode::from_json(&objects["node"]) };
+    let node = ClusterNode {
+        is_control_plane,
+        is_ready,
+        ..ClusterNode::from_node(&serde_json::from_value(objects["node"].clone()).unwrap())
+    };
     (UpgradeObject::from_config_map(&objects["upgrade"]).unwrap(), node)
 }
 

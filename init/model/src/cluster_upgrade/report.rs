@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use crate::api_objects::{CONTROL_PLANE_LABEL, Node};
 use crate::cluster_upgrade::settings::SettingsReport;
 use crate::cluster_upgrade::settings::marks::NodeMarks;
-use crate::health::parse_node;
 use crate::newer_data::{NewerData, ReadError, parse_json};
 use crate::release::manifest::Digest;
 use crate::release::timestamp::Timestamp;
@@ -88,14 +87,19 @@ impl NodeReport {
     }
 }
 
-fn read_annotation(node: &Value) -> &str {
-    let text = node["metadata"]["annotations"][REPORT_ANNOTATION].as_str();
+fn read_annotation(node: &Node) -> &str {
+    let text = node.metadata.annotations.get(REPORT_ANNOTATION).map(String::as_str);
     text.filter(|text| text.len() <= MAX_REPORT_LENGTH).unwrap_or_default()
 }
 
 /// Reads only the version that a node behaves as, which the report of a newer kubeboot has too.
-pub fn read_effective_version(node: &Value) -> Option<ReleaseVersion> {
-    read_annotation(node).parse::<Value>().ok()?["effective-version"].as_str()?.parse().ok()
+pub fn read_effective_version(node: &Node) -> Option<ReleaseVersion> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    struct VersionField {
+        effective_version: ReleaseVersion,
+    }
+    serde_json::from_str(read_annotation(node)).ok().map(|field: VersionField| field.effective_version)
 }
 
 /// What an upgrade needs of a Node.
@@ -123,27 +127,21 @@ pub struct NewerReport {
 }
 
 impl ClusterNode {
-    pub fn from_json(node: &Value) -> Self {
-        let is_control_plane = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane").is_some();
-        let [addresses, conditions] =
-            ["addresses", "conditions"].map(|key| node["status"][key].as_array().into_iter().flatten());
-        let name = node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+    pub fn from_node(node: &Node) -> Self {
+        let is_control_plane = node.metadata.labels.contains_key(CONTROL_PLANE_LABEL);
+        let name = node.metadata.name.clone();
         let report = parse_json::<NodeReport>(&format!("the report of {name}"), read_annotation(node).as_bytes(), 1);
         let newer = report.as_ref().err().cloned().and_then(ReadError::into_newer);
         ClusterNode {
             name,
-            address: addresses
-                .filter(|it| it["type"] == "InternalIP")
-                .find_map(|it| it["address"].as_str()?.parse().ok()),
+            address: node.find_address(),
             is_control_plane,
-            heartbeat: conditions
-                .filter(|it| it["type"] == "Ready")
-                .find_map(|it| it["lastHeartbeatTime"].as_str()?.parse().ok()),
-            is_ready: parse_node(node).ready.is_some_and(|ready| ready.status),
+            heartbeat: node.find_condition("Ready").and_then(|ready| ready.last_heartbeat_time.parse().ok()),
+            is_ready: node.is_ready(),
             // A control plane that has no label yet must not be upgraded together with workers.
             report: report.ok().filter(|report| report.is_control_plane == is_control_plane),
             newer_report: newer.map(|reason| NewerReport { reason, effective_version: read_effective_version(node) }),
-            labels: Deserialize::deserialize(&node["metadata"]["labels"]).unwrap_or_default(),
+            labels: node.metadata.labels.clone(),
             marks: NodeMarks::read_record(node),
         }
     }

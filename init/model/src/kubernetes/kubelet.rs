@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
+use crate::api_objects::Taint;
 use crate::certificates::profile::KUBELET_SERVING_FILES;
 use crate::kubernetes::static_pods::CIPHER_SUITES;
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, select_dns_address, yaml};
@@ -194,20 +195,13 @@ fn build_config(context: &RenderContext<'_>) -> Value {
 }
 
 /// Parses the taints of the setting `node.taints`, each `key[=value]:Effect`.
-fn parse_taints(context: &RenderContext<'_>) -> Vec<Value> {
-    context.settings.node.taints.iter().filter_map(|text| parse_taint(text)).collect()
+fn parse_taints(context: &RenderContext<'_>) -> Vec<Taint> {
+    context.settings.node.taints.iter().filter_map(|text| Taint::parse(text)).collect()
 }
 
 /// Whether two taints have the same key and effect. A node can have only one of them.
 pub fn is_same_taint(first: &str, second: &str) -> bool {
-    let identify = |text| parse_taint(text).map(|taint| json!([taint["key"], taint["effect"]]));
-    identify(first) == identify(second)
-}
-
-pub fn parse_taint(text: &str) -> Option<Value> {
-    let (key, effect) = text.rsplit_once(':')?;
-    let (key, value) = key.split_once('=').unwrap_or((key, ""));
-    Some(json!({"key": key, "value": value, "effect": effect}))
+    Taint::parse(first).zip(Taint::parse(second)).is_some_and(|(first, second)| first.conflicts_with(&second))
 }
 
 #[cfg(test)]
@@ -232,11 +226,8 @@ mod tests {
         assert!(text.ends_with("--node-labels=disk=ssd,example.org/zone=a,topology.kubernetes.io/zone=b"), "{text}");
         assert_eq!(find_restricted_labels(&worker), ["node-role.kubernetes.io/edge"]);
         assert_eq!(
-            parse_taints(&context),
-            [
-                json!({"key": "dedicated", "value": "edge", "effect": "NoSchedule"}),
-                json!({"key": "quiet", "value": "", "effect": "NoExecute"}),
-            ]
+            json!(parse_taints(&context)),
+            json!([{"key": "dedicated", "value": "edge", "effect": "NoSchedule"}, {"key": "quiet", "value": "", "effect": "NoExecute"}])
         );
     }
 }

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::api_objects::{Node, omit_nulls};
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, format_endpoint, yaml};
 use crate::paths;
 use crate::settings::{Cidr, KubeProxyMode, NetworkBackend, compute_tunnel_overhead, join_with_commas};
@@ -42,16 +43,15 @@ fn build_flannel_config(context: &RenderContext<'_>) -> Value {
         NetworkBackend::HostGw => "host-gw",
         NetworkBackend::Wireguard => "wireguard",
     };
-    let mut config = json!({"EnableNFTables": true, "Backend": {"Type": backend}});
-    match pods.iter().find(|pods| pods.address.is_ipv4()) {
-        Some(pods) => config["Network"] = json!(pods.to_string()),
-        None => config["EnableIPv4"] = json!(false),
-    }
-    if let Some(pods) = pods.iter().find(|pods| pods.address.is_ipv6()) {
-        config["EnableIPv6"] = json!(true);
-        config["IPv6Network"] = json!(pods.to_string());
-    }
-    config
+    let [ipv4, ipv6] = [true, false].map(|is_ipv4| pods.iter().find(|pods| pods.address.is_ipv4() == is_ipv4));
+    omit_nulls(json!({
+        "EnableNFTables": true,
+        "Backend": {"Type": backend},
+        "EnableIPv4": ipv4.is_none().then_some(false),
+        "Network": ipv4,
+        "EnableIPv6": ipv6.is_some().then_some(true),
+        "IPv6Network": ipv6,
+    }))
 }
 
 /// Returns the KubeProxyConfiguration (`kubeproxy.config.k8s.io/v1alpha1`).
@@ -96,15 +96,13 @@ pub fn count_node_blocks(settings: &crate::settings::Settings) -> Option<u64> {
 }
 
 /// Returns the patch that sets the pod CIDR of a cluster's first node. Returns none if the node has one already,
-/// or if it is not the only node: then another node may have that CIDR. `nodes` is a NodeList, which must contain
-/// at least two nodes if the cluster has that many.
-pub fn build_first_node_cidr_patch(nodes: &Value, node: &str, pods: &[Cidr]) -> Option<Value> {
-    let items = nodes.get("items")?.as_array()?;
-    let [only_node] = items.as_slice() else { return None };
-    let has_cidr = only_node.pointer("/spec/podCIDR").is_some();
-    let is_expected = only_node.pointer("/metadata/name")?.as_str()? == node;
+/// or if it is not the only node: then another node may have that CIDR. `nodes` must contain at least
+/// two nodes if the cluster has that many.
+pub fn build_first_node_cidr_patch(nodes: &[Node], node: &str, pods: &[Cidr]) -> Option<Value> {
+    let [only_node] = nodes else { return None };
+    let is_due = only_node.metadata.name == node && only_node.spec.pod_cidrs.is_empty();
     let cidrs: Vec<Cidr> = pods.iter().copied().map(compute_first_node_cidr).collect();
-    (is_expected && !has_cidr).then(|| json!({"spec": {"podCIDR": cidrs.first(), "podCIDRs": cidrs}}))
+    is_due.then(|| json!({"spec": {"podCIDR": cidrs.first(), "podCIDRs": cidrs}}))
 }
 
 /// Renders the template of the CNI configuration. containerd inserts the node's pod CIDRs (its
@@ -179,14 +177,16 @@ mod tests {
     fn only_a_single_node_without_a_cidr_gets_the_first_one() {
         let pods: Cidr = "10.244.0.0/16".parse().unwrap();
         let node = |name: &str, spec: Value| json!({"metadata": {"name": name}, "spec": spec});
-        let patch = |items: &[Value]| build_first_node_cidr_patch(&json!({"items": items}), "one", &[pods]);
+        let patch = |items: &[Value]| {
+            build_first_node_cidr_patch(&serde_json::from_value::<Vec<Node>>(json!(items)).unwrap(), "one", &[pods])
+        };
         let (new, other) = (node("one", json!({})), node("two", json!({})));
         let expected = json!({"spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24"]}});
         assert_eq!(patch(std::slice::from_ref(&new)), Some(expected));
         assert_eq!(patch(&[]), None);
         assert_eq!(patch(&[new, other.clone()]), None);
         assert_eq!(patch(&[other]), None);
-        assert_eq!(patch(&[node("one", json!({"podCIDR": "10.244.7.0/24"}))]), None);
+        assert_eq!(patch(&[node("one", json!({"podCIDR": "10.244.7.0/24", "podCIDRs": ["10.244.7.0/24"]}))]), None);
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn dual_stack_node_needs_a_block_of_each_family() {
         let mut settings = sample::dual_stack_settings();
-        let nodes = json!({"items": [{"metadata": {"name": "one"}, "spec": {}}]});
+        let nodes = [serde_json::from_value(json!({"metadata": {"name": "one"}, "spec": {}})).unwrap()];
         let spec = json!({"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00:10:244::/64"]});
         let patch = build_first_node_cidr_patch(&nodes, "one", &settings.cluster.pod_cidrs());
         assert_eq!(patch, Some(json!({"spec": spec})));

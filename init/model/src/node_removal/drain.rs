@@ -2,11 +2,12 @@
 
 use serde_json::{Value, json};
 
+use crate::api_objects::Pod;
 use crate::kubernetes::kubelet::SHUTDOWN_GRACE_SECONDS;
 
 /// A reference to a pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Pod {
+pub struct PodReference {
     /// The pod's namespace.
     pub namespace: String,
     /// The pod's name.
@@ -15,15 +16,9 @@ pub struct Pod {
     pub uid: String,
 }
 
-impl Pod {
-    /// Reads the reference from a Pod object.
-    pub fn from_json(object: &Value) -> Option<Self> {
-        let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
-        Some(Pod {
-            namespace: text("/metadata/namespace")?,
-            name: text("/metadata/name")?,
-            uid: text("/metadata/uid")?,
-        })
+impl PodReference {
+    pub fn new(Pod { metadata, .. }: &Pod) -> Self {
+        PodReference { namespace: metadata.namespace.clone(), name: metadata.name.clone(), uid: metadata.uid.clone() }
     }
 
     /// Returns the API path for an eviction of this pod.
@@ -32,26 +27,19 @@ impl Pod {
     }
 }
 
-/// Returns the pods in a PodList that must leave their node. Static pods, pods of a DaemonSet (which would start
+/// Returns the pods that must leave their node. Static pods, pods of a DaemonSet (which would start
 /// them there again) and finished pods stay.
-pub fn select_pods_to_evict(pods: &Value) -> Vec<Pod> {
-    let items = pods.get("items").and_then(Value::as_array).into_iter().flatten();
-    items.filter(|pod| needs_eviction(pod)).filter_map(Pod::from_json).collect()
+pub fn select_pods_to_evict(pods: &[Pod]) -> Vec<PodReference> {
+    pods.iter().filter(|pod| needs_eviction(pod)).map(PodReference::new).collect()
 }
 
-fn needs_eviction(pod: &Value) -> bool {
-    let is_static_pod = pod.pointer("/metadata/annotations/kubernetes.io~1config.mirror").is_some();
-    let owners = pod.pointer("/metadata/ownerReferences").and_then(Value::as_array).into_iter().flatten();
-    let is_daemon_set_pod = owners
-        .filter(|owner| owner.get("controller").and_then(Value::as_bool).unwrap_or_default())
-        .any(|owner| owner.get("kind").and_then(Value::as_str) == Some("DaemonSet"));
-    let phase = pod.pointer("/status/phase").and_then(Value::as_str).unwrap_or_default();
-    !is_static_pod && !is_daemon_set_pod && !matches!(phase, "Succeeded" | "Failed")
+fn needs_eviction(pod: &Pod) -> bool {
+    !pod.is_mirror() && pod.find_controller() != Some("DaemonSet") && !pod.has_ended()
 }
 
 /// Returns the Eviction (`policy/v1`) for a pod. The API server may reject it for now because of a disruption
 /// budget.
-pub fn build_eviction(pod: &Pod) -> Value {
+pub fn build_eviction(pod: &PodReference) -> Value {
     json!({
         "apiVersion": "policy/v1",
         "kind": "Eviction",
@@ -64,24 +52,20 @@ pub fn build_eviction(pod: &Pod) -> Value {
 const MAX_NAMED_PODS: usize = 20;
 
 /// Warns of what `kubectl drain` would refuse or wait for. `drain_timeout` is none if the machine stops with its pods.
-pub fn list_drain_warnings(pods: &Value, drain_timeout: Option<u64>) -> Vec<String> {
-    let pods: Vec<_> = pods["items"].as_array().into_iter().flatten().filter(|pod| needs_eviction(pod)).collect();
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+pub fn list_drain_warnings(pods: &[Pod], drain_timeout: Option<u64>) -> Vec<String> {
     let limit = drain_timeout.unwrap_or(SHUTDOWN_GRACE_SECONDS);
-    let is_bare = |pod: &Value| !list(&pod["metadata"]["ownerReferences"]).iter().any(|it| it["controller"] == true);
-    let has_data = |pod: &Value| {
-        drain_timeout.is_some() && list(&pod["spec"]["volumes"]).iter().any(|it| it["emptyDir"].is_object())
-    };
+    let is_bare = |pod: &Pod| pod.find_controller().is_none();
+    let has_data = |pod: &Pod| drain_timeout.is_some() && pod.spec.volumes.iter().any(|it| it.empty_dir.is_some());
     // Nearly every pod has Kubernetes' default of 30 s without needing it.
-    let is_slow = |pod: &Value| pod["spec"]["terminationGracePeriodSeconds"].as_u64() > Some(limit.max(30));
+    let is_slow =
+        |pod: &Pod| u64::try_from(pod.spec.termination_grace_period_seconds).is_ok_and(|it| it > limit.max(30));
     let slow = match drain_timeout {
         Some(_) => format!("may take longer to end than the drain's {limit} s"),
         None => format!("get only {limit} s to end"),
     };
-    let describe = |what: &str, applies: &dyn Fn(&Value) -> bool| {
-        let pods: Vec<_> = pods.iter().filter(|pod| applies(pod)).filter_map(|pod| Pod::from_json(pod)).collect();
-        let names: Vec<_> =
-            pods.iter().take(MAX_NAMED_PODS).map(|it| format!("{}/{}", it.namespace, it.name)).collect();
+    let describe = |what: &str, applies: &dyn Fn(&Pod) -> bool| {
+        let pods: Vec<_> = pods.iter().filter(|pod| needs_eviction(pod) && applies(pod)).collect();
+        let names: Vec<_> = pods.iter().take(MAX_NAMED_PODS).map(|pod| pod.metadata.format_full_name()).collect();
         let more = if pods.len() > names.len() { ", and more" } else { "" };
         (!pods.is_empty()).then(|| format!("these pods {what}: {}{more}", names.join(", ")))
     };
@@ -104,12 +88,13 @@ mod tests {
             json!({"metadata": {"namespace": "a", "name": name, "uid": name, "ownerReferences": owners}, "spec": spec})
         };
         let slow = json!({"terminationGracePeriodSeconds": 120, "volumes": [{"emptyDir": {}}]});
-        let pods = json!({"items": [
+        let pods: Vec<Pod> = serde_json::from_value(json!([
             build("bare", None, json!({})),
             build("web", Some("ReplicaSet"), json!({"terminationGracePeriodSeconds": 30})),
             build("db", Some("StatefulSet"), slow.clone()),
             build("agent", Some("DaemonSet"), slow),
-        ]});
+        ]))
+        .unwrap();
         let bare = "these pods have no controller, and will not run again: a/bare";
         assert_eq!(list_drain_warnings(&pods, Some(300)), [bare, "these pods lose their emptyDir volumes: a/db"]);
         assert_eq!(

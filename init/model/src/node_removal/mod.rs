@@ -6,7 +6,7 @@
 mod drain;
 mod follow_up;
 
-pub use drain::{Pod, build_eviction, list_drain_warnings, select_pods_to_evict};
+pub use drain::{PodReference, build_eviction, list_drain_warnings, select_pods_to_evict};
 pub use follow_up::{EXPOSED_SECRETS, build_report, format_follow_up};
 use serde::{Deserialize, Serialize};
 

@@ -100,13 +100,14 @@ fn only_movable_pods_are_evicted() {
         pod
     };
     let owner = |kind: &str| json!({"ownerReferences": [{"kind": kind, "controller": true}]});
-    let list = json!({"items": [
+    let list: Vec<_> = serde_json::from_value(json!([
         pod("web", owner("ReplicaSet"), "Running"),
         pod("alone", json!({}), "Pending"),
         pod("agent", owner("DaemonSet"), "Running"),
         pod("etcd-two", json!({"annotations": {"kubernetes.io/config.mirror": "x"}}), "Running"),
         pod("job", owner("Job"), "Succeeded"),
-    ]});
+    ]))
+    .unwrap();
     let names: Vec<String> = select_pods_to_evict(&list).into_iter().map(|pod| pod.name).collect();
     assert_eq!(names, ["web", "alone"]);
     let web = &select_pods_to_evict(&list)[0];

@@ -1,40 +1,32 @@
 //! Finds the running pods that a new kubelet ends. It admits every pod again, and fails those whose `nodeSelector` or
 //! required node affinity no longer fits the Node (`pkg/kubelet/lifecycle/predicate.go`).
 
-use serde_json::Value;
+use std::collections::BTreeMap;
+
+use crate::api_objects::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
 /// A plan names this many such pods.
 const MAX_NAMED: usize = 20;
 
 /// Whether a kubelet that starts on the node with these labels ends this pod.
-pub fn is_ended_by_restart(pod: &Value, labels: &Value) -> bool {
-    let spec = &pod["spec"];
-    let fits_selector =
-        spec["nodeSelector"].as_object().into_iter().flatten().all(|(key, value)| labels[key] == *value);
-    let fits_term = |term: &Value| {
-        let (expressions, fields) = (list_items(&term["matchExpressions"]), list_items(&term["matchFields"]));
-        let find_label = |rule: &Value| labels[rule["key"].as_str().unwrap_or_default()].as_str();
+pub fn is_ended_by_restart(pod: &Pod, labels: &BTreeMap<String, String>) -> bool {
+    let fits_selector = pod.spec.node_selector.iter().all(|(key, value)| labels.get(key) == Some(value));
+    let fits_term = |NodeSelectorTerm { match_expressions, match_fields }: &NodeSelectorTerm| {
         // The only field that a term can name is the node's name.
-        !(expressions.is_empty() && fields.is_empty())
-            && expressions.iter().all(|rule| is_satisfied(rule, find_label(rule)))
-            && fields.iter().all(|rule| is_satisfied(rule, spec["nodeName"].as_str()))
+        !(match_expressions.is_empty() && match_fields.is_empty())
+            && match_expressions.iter().all(|rule| is_satisfied(rule, labels.get(&rule.key)))
+            && match_fields.iter().all(|rule| is_satisfied(rule, Some(&pod.spec.node_name)))
     };
-    let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let fits_affinity = required.is_null() || list_items(&required["nodeSelectorTerms"]).iter().any(fits_term);
-    let has_ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-    !(has_ended || (fits_selector && fits_affinity))
+    let required = &pod.spec.affinity.node_affinity.required_during_scheduling_ignored_during_execution;
+    let fits_affinity = required.as_ref().is_none_or(|required| required.node_selector_terms.iter().any(fits_term));
+    !(pod.has_ended() || (fits_selector && fits_affinity))
 }
 
-fn list_items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-/// Evaluates a `NodeSelectorRequirement`.
-fn is_satisfied(rule: &Value, found: Option<&str>) -> bool {
-    let is_listed = found.is_some_and(|found| list_items(&rule["values"]).iter().any(|value| value == found));
-    let parse = |text: Option<&str>| text?.parse::<i64>().ok();
-    let numbers = parse(found).zip(parse(rule["values"][0].as_str()));
-    match rule["operator"].as_str().unwrap_or_default() {
+fn is_satisfied(rule: &NodeSelectorRequirement, found: Option<&String>) -> bool {
+    let is_listed = found.is_some_and(|found| rule.values.contains(found));
+    let parse = |text: Option<&String>| text?.parse::<i64>().ok();
+    let numbers = parse(found).zip(parse(rule.values.first()));
+    match rule.operator.as_str() {
         "In" => is_listed,
         "NotIn" => !is_listed,
         "Exists" => found.is_some(),
@@ -57,13 +49,14 @@ pub fn describe_ended_pods(pods: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use crate::upgrade::readmission::*;
 
     #[test]
     fn only_running_pods_that_no_longer_fit_are_ended() {
-        let labels = json!({"disk": "ssd", "cores": "8"});
+        let labels = serde_json::from_value(json!({"disk": "ssd", "cores": "8"})).unwrap();
+        let ends = |pod| is_ended_by_restart(&serde_json::from_value(pod).unwrap(), &labels);
         let with_terms = |terms: Value| {
             let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
             json!({"nodeName": "one", "affinity": {"nodeAffinity": required}})
@@ -83,8 +76,8 @@ mod tests {
             (with_terms(json!([by_name("one")])), false),
             (with_terms(json!([by_name("two")])), true),
         ] {
-            assert_eq!(is_ended_by_restart(&json!({"spec": spec}), &labels), is_ended, "{spec}");
-            assert!(!is_ended_by_restart(&json!({"spec": spec, "status": {"phase": "Failed"}}), &labels));
+            assert_eq!(ends(json!({"spec": spec})), is_ended, "{spec}");
+            assert!(!ends(json!({"spec": spec, "status": {"phase": "Failed"}})));
         }
     }
 }

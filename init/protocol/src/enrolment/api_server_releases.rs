@@ -7,13 +7,10 @@
 
 use std::fmt;
 
+use model::api_objects::Node;
 use model::cluster_upgrade::report::read_effective_version;
 use model::release::ReleaseVersion;
-use serde_json::Value;
 
-/// The label that marks the Nodes of control planes. NodeRestriction prevents kubelets from setting it on
-/// themselves.
-pub const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// The maximum number of control plane Nodes that are read.
 pub const MAX_CONTROL_PLANES: usize = 64;
 
@@ -41,20 +38,14 @@ impl ReleaseRange {
     }
 }
 
-/// Returns the names and releases of the other control planes from a NodeList. `own` is the release of this
+/// Returns the names and releases of the other control planes among `nodes`. `own` is the release of this
 /// control plane and `own_name` the name of its Node, which is skipped because it may still show the release from
 /// before a reboot. Nodes without a readable version are ignored.
-pub fn list_other_control_planes(own: ReleaseVersion, own_name: &str, nodes: &Value) -> Vec<(String, ReleaseVersion)> {
-    let items = nodes.get("items").and_then(Value::as_array).into_iter().flatten().take(MAX_CONTROL_PLANES);
-    let others = items.filter_map(|node| {
-        let name = node.pointer("/metadata/name")?.as_str()?;
-        let release = match read_effective_version(node) {
-            Some(version) => version,
-            None => parse_kubelet_version(node.pointer("/status/nodeInfo/kubeletVersion")?.as_str()?, own)?,
-        };
-        (name != own_name).then(|| (name.to_owned(), release))
-    });
-    others.collect()
+pub fn list_other_control_planes(own: ReleaseVersion, own_name: &str, nodes: &[Node]) -> Vec<(String, ReleaseVersion)> {
+    let read_kubelet_version = |node: &Node| parse_kubelet_version(&node.status.node_info.kubelet_version, own);
+    let read_release = |node| read_effective_version(node).or_else(|| read_kubelet_version(node));
+    let others = nodes.iter().take(MAX_CONTROL_PLANES).filter(|node| node.metadata.name != own_name);
+    others.filter_map(|node| Some((node.metadata.name.clone(), read_release(node)?))).collect()
 }
 
 /// Formats every control plane with its release, for the log.
@@ -100,7 +91,7 @@ mod tests {
             let info = json!({"kubeletVersion": version});
             json!({"metadata": {"name": name}, "status": {"nodeInfo": info}})
         };
-        let nodes = json!({"items": versions.iter().map(node).collect::<Vec<_>>()});
+        let nodes = serde_json::from_value::<Vec<Node>>(versions.iter().map(node).collect()).unwrap();
         let own = parse_version("1.37.2-4");
         let ReleaseRange { oldest, newest } =
             ReleaseRange::from_control_planes(own, &list_other_control_planes(own, "one", &nodes));
@@ -141,8 +132,6 @@ mod tests {
             assert_eq!(find_release_range(&[("two", version)]).0, "1.37.2-4", "{version:?}");
         }
         let own = parse_version("1.37.2-4");
-        for nodes in [json!(null), json!({"items": 7}), json!({"items": [null, {"metadata": {"name": "two"}}]})] {
-            assert_eq!(list_other_control_planes(own, "one", &nodes), []);
-        }
+        assert_eq!(list_other_control_planes(own, "one", &[Node::default()]), []);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use model::api_objects::format_node_pods_path;
 use model::etcd::snapshots::SnapshotKind;
 use model::exit::Exit;
 use model::node_removal::list_drain_warnings;
@@ -97,8 +98,8 @@ fn dispatch_request(
             result
         }
         MaintenanceRequest::DrainWarnings { name, action, drain_timeout } => {
-            let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}");
-            let list_pods = || this_node.api_client(root)?.get_with_timeout(&path, WARNINGS_TIMEOUT);
+            let path = format_node_pods_path(None, name);
+            let list_pods = || this_node.api_client(root)?.list_with_timeout(&path, WARNINGS_TIMEOUT);
             let pods = list_pods().map_err(HostError::from)?;
             let drains = *action == NodeAction::Drain || maintenance::has_other_nodes(root, &this_node)?;
             Ok(write_json(sink, &list_drain_warnings(&pods, drain_timeout.filter(|_| drains).map(u64::from)))?)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use model::api_objects::{NODES_PATH, PODS_PATH};
 use model::certificates::UnixSeconds;
 use model::exit::Exit;
 use model::paths;
@@ -20,6 +21,7 @@ use crate::admin::server::programs::{Programs, stream_program_output};
 use crate::admin::server::store::ClusterApi;
 use crate::admin::sink::AnswerSink;
 use crate::api_client::paging::visit_items;
+use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, process};
 
@@ -117,8 +119,8 @@ pub fn write_bundle(
     }
     let Some(cluster_api) = cluster_api else { return bundle.finish() };
     for (name, path, fields) in [
-        ("nodes", "/api/v1/nodes", NODE_FIELDS),
-        ("pods", "/api/v1/pods", POD_FIELDS),
+        ("nodes", NODES_PATH, NODE_FIELDS),
+        ("pods", PODS_PATH, POD_FIELDS),
         ("leases", "/apis/coordination.k8s.io/v1/leases", LEASE_FIELDS),
     ] {
         bundle.add_list(name, cluster_api, path, fields)?;
@@ -158,13 +160,13 @@ impl BundleWriter<'_> {
             self.add_file(&format!("{name}{suffix}.json"), text.into_bytes())
         };
         let listed = visit_items(
-            |path| api.get(path),
+            |path| Ok::<_, HostError>(serde_json::from_value(api.get(path)?)?),
             path,
             |item| {
                 if items.len() > MAX_FILE_SIZE / 2 {
                     written = add_part(format!("[\n{}\n]\n", std::mem::take(&mut items)));
                 }
-                items += &format!("{}{:#}", if items.is_empty() { "" } else { ",\n" }, select_fields(item, fields));
+                items += &format!("{}{:#}", if items.is_empty() { "" } else { ",\n" }, select_fields(&item, fields));
                 if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             },
         );

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::io;
 
+use model::api_objects::CONTROL_PLANE_LABEL;
 use model::certificates::UnixSeconds;
 use model::cluster_upgrade::Rollout;
 use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
@@ -21,7 +22,6 @@ use model::upgrade::source::ReleaseSource;
 use model::upgrade::{UpgradeOptions, choose_rollback};
 use protocol::admin::maintenance::UpgradeMessage;
 use protocol::admin::{AbortError, RequestError};
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 
 use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse};
 use crate::admin::server::keepalive::run_with_keepalives;

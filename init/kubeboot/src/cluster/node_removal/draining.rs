@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use model::node_removal::{Pod, build_eviction, select_pods_to_evict};
+use model::api_objects::format_node_pods_path;
+use model::node_removal::{PodReference, build_eviction, select_pods_to_evict};
 use protocol::admin::AbortError;
 
 use crate::api_client::ApiClient;
@@ -19,9 +20,9 @@ const API_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pods of a node that is being drained, and a monotonic clock.
 pub(in crate::cluster) trait NodePods {
     /// Lists the pods that still have to leave.
-    fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError>;
+    fn list_remaining(&self, timeout: Duration) -> Result<Vec<PodReference>, HostError>;
     /// Evicts a pod, or returns why it stays.
-    fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), HostError>;
+    fn evict(&self, pod: &PodReference, timeout: Duration) -> Result<(), HostError>;
     fn now(&self) -> Duration;
     fn pause(&self, pause: Duration);
 }
@@ -33,13 +34,11 @@ pub(in crate::cluster) struct ApiNodePods<'a> {
 }
 
 impl NodePods for ApiNodePods<'_> {
-    fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError> {
-        let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.node);
-        let pods = self.api.get_with_timeout(&path, timeout)?;
-        Ok(select_pods_to_evict(&pods))
+    fn list_remaining(&self, timeout: Duration) -> Result<Vec<PodReference>, HostError> {
+        Ok(select_pods_to_evict(&self.api.list_with_timeout(&format_node_pods_path(None, self.node), timeout)?))
     }
 
-    fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), HostError> {
+    fn evict(&self, pod: &PodReference, timeout: Duration) -> Result<(), HostError> {
         match self.api.post_with_timeout(&pod.eviction_path(), &build_eviction(pod), timeout) {
             // The pod is gone already, or another pod has its name.
             Err(error) if matches!(error.status(), Some(404 | 409)) => Ok(()),
@@ -105,7 +104,7 @@ enum EvictionRound {
 
 fn run_eviction_round(
     pods: &dyn NodePods,
-    first_listing: &mut Option<Vec<Pod>>,
+    first_listing: &mut Option<Vec<PodReference>>,
     time_left: &dyn Fn() -> Duration,
     keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
 ) -> Result<EvictionRound, AbortError> {
@@ -151,7 +150,7 @@ mod tests {
     /// A node's pods, behind an API server with simulated delays.
     struct FakeNodePods {
         now: Cell<Duration>,
-        pods: RefCell<Vec<Pod>>,
+        pods: RefCell<Vec<PodReference>>,
         /// For each call in turn: how long the answer takes, and whether an eviction is granted.
         responses: Vec<(Duration, bool)>,
         call_count: Cell<usize>,
@@ -160,7 +159,7 @@ mod tests {
     impl FakeNodePods {
         fn new(pods: usize, responses: Vec<(Duration, bool)>) -> Self {
             let text = |number: usize| format!("pod-{number}");
-            let pod = |number| Pod { namespace: "default".into(), name: text(number), uid: text(number) };
+            let pod = |number| PodReference { namespace: "default".into(), name: text(number), uid: text(number) };
             let pods = RefCell::new((0..pods).map(pod).collect());
             FakeNodePods { now: Cell::new(Duration::from_secs(1000)), pods, responses, call_count: Cell::new(0) }
         }
@@ -179,12 +178,12 @@ mod tests {
     }
 
     impl NodePods for FakeNodePods {
-        fn list_remaining(&self, timeout: Duration) -> Result<Vec<Pod>, HostError> {
+        fn list_remaining(&self, timeout: Duration) -> Result<Vec<PodReference>, HostError> {
             self.simulate_call(timeout)?;
             Ok(self.pods.borrow().clone())
         }
 
-        fn evict(&self, pod: &Pod, timeout: Duration) -> Result<(), HostError> {
+        fn evict(&self, pod: &PodReference, timeout: Duration) -> Result<(), HostError> {
             match self.simulate_call(timeout)? {
                 true => self.pods.borrow_mut().retain(|other| other != pod),
                 false => return Err(HostError::unexpected("its disruption budget does not allow it")),
@@ -227,7 +226,7 @@ mod tests {
         let pods = FakeNodePods::new(1, vec![(SECOND, true)]);
         let replace_evicted_pod = &mut || {
             let replacement =
-                Pod { namespace: "default".into(), name: "web-0".into(), uid: format!("{:?}", pods.now()) };
+                PodReference { namespace: "default".into(), name: "web-0".into(), uid: format!("{:?}", pods.now()) };
             let mut pods = pods.pods.borrow_mut();
             if pods.is_empty() {
                 pods.push(replacement);

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use draining::{ApiNodePods, drain_node};
+use model::api_objects::{NODES_PATH, format_node_path};
 use model::certificates::profile;
 use model::cluster_records::NodeRecord;
 use model::etcd::{Member, check_removal};
 use model::facts::find_rfc1123_problem;
-use model::health::parse_node;
 use model::kubernetes::addons::removed_nodes;
 use model::node_removal::{RemovalFacts, RemovalStep};
 use model::token::NodeRole;
@@ -100,14 +100,14 @@ impl ClusterNodeRemoval {
         let own_url = etcd::format_client_url(model::kubernetes::select_loopback_address(this_node.node.address));
         let etcd_urls: Vec<String> =
             std::iter::once(own_url).chain(etcd::list_other_client_urls(root, this_node.node.address)).collect();
-        let node = api.get_optional(&format_node_path(name))?;
+        let node = api.read_node(name)?;
         let record = store.find_node(name)?.map(|node| node.record);
         let (etcd_member, remaining_quorum) =
             check_etcd_removal(root, &etcd_urls, name, record.as_ref().map(|record| record.address))?;
         let facts = RemovalFacts {
             name: name.to_owned(),
             is_this_machine: name == this_node.node.name,
-            node_ready: node.map(|node| parse_node(&node).ready.is_some_and(|ready| ready.status)),
+            node_ready: node.map(|node| node.is_ready()),
             record,
             etcd_member,
             remaining_quorum,
@@ -206,7 +206,7 @@ fn revoke_access(
 fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) -> Result<(), HostError> {
     let object = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name}});
     let check_rejection = |server: &ApiClient| match server.dry_run_post_as_node(
-        "/api/v1/nodes",
+        NODES_PATH,
         &object,
         &node.name,
         &profile::derive_node_uid(&node.public_key),
@@ -221,10 +221,6 @@ fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) ->
             servers.iter().try_for_each(check_rejection)
         });
     result.map_err(HostError::from)
-}
-
-fn format_node_path(name: &str) -> String {
-    format!("/api/v1/nodes/{name}")
 }
 
 fn ignore_not_found(result: Result<(), ApiError>) -> Result<(), ApiError> {

@@ -7,11 +7,11 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
+use model::api_objects::CONTROL_PLANE_LABEL;
 use model::cluster_upgrade::RolloutPhase;
 use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 
 use crate::api_client::ApiClient;
 use crate::api_client::paging::PAGE_LENGTH;

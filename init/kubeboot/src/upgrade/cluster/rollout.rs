@@ -14,6 +14,7 @@ use crate::upgrade::cluster::store;
 use crate::upgrade::ended_pods::list_ended_pods;
 use crate::upgrade::requests;
 use crate::upgrade::requests::OpenSource;
+use model::api_objects::{ApiResourceList, Object, format_node_pods_path};
 use model::certificates::UnixSeconds;
 use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::config::UpgradeConfig;
@@ -24,7 +25,6 @@ use model::node_removal::select_pods_to_evict;
 use model::release::VerifiedRelease;
 use model::upgrade::rules::Refusal;
 use model::upgrade::{UpgradeOptions, rules};
-use serde_json::json;
 
 /// The plan names the pods of this many nodes, and this many objects of each removed resource.
 const MAX_NAMED: usize = 20;
@@ -54,8 +54,7 @@ impl RolloutRequest {
         let mut plan = plan_rollout(&build_rollout(release, options, &object.state, &nodes), &object, &nodes, &dropped);
         plan.refusals.extend(rules::check_file(release, &requests::gather_facts(root, this_node, admin_time)?));
         for step in plan.steps.iter_mut().filter(|step| step.drains).take(MAX_NAMED) {
-            let pods =
-                select_pods_to_evict(&api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", step.node))?);
+            let pods = select_pods_to_evict(&api.list(&format_node_pods_path(None, &step.node))?);
             step.moving_pods = Some(pods.iter().map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect());
         }
         let mut live: Vec<_> = plan.steps.iter_mut().filter(|step| !step.drains && !step.reboots).collect();
@@ -87,15 +86,13 @@ impl RolloutRequest {
 
 /// Names the objects of an API, which is given as `GROUP/VERSION`.
 fn list_objects(api: &ApiClient, version: &str) -> Result<Vec<String>, HostError> {
-    let (discovery, mut names) = (api.get_optional(&format!("/apis/{version}"))?.unwrap_or_default(), Vec::new());
-    let resources = discovery["resources"].as_array().into_iter().flatten();
-    let listable = resources.filter(|it| it["verbs"].as_array().is_some_and(|verbs| verbs.contains(&json!("list"))));
-    for resource in listable.filter_map(|resource| resource["name"].as_str()) {
-        let list = api.get(&format!("/apis/{version}/{resource}?limit={MAX_NAMED}"))?;
-        for item in list["items"].as_array().into_iter().flatten() {
-            let name: Vec<_> = ["namespace", "name"].iter().filter_map(|key| item["metadata"][key].as_str()).collect();
-            names.push(format!("{version} {resource} {}", name.join("/")));
-        }
+    let discovery: ApiResourceList = api.read_optional(&format!("/apis/{version}"))?.unwrap_or_default();
+    let mut names = Vec::new();
+    for resource in
+        discovery.resources.iter().filter(|it| it.verbs.iter().any(|verb| verb == "list")).map(|it| &it.name)
+    {
+        let items: Vec<Object> = api.list(&format!("/apis/{version}/{resource}?limit={MAX_NAMED}"))?;
+        names.extend(items.iter().map(|item| format!("{version} {resource} {}", item.metadata.format_full_name())));
     }
     Ok(names)
 }

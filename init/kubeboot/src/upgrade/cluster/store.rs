@@ -1,11 +1,11 @@
 //! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::api_client::paging::collect_items;
 use crate::api_client::{ApiClient, ApiError};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
+use model::api_objects::NODES_PATH;
 use model::cluster_upgrade::object;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};
@@ -52,24 +52,22 @@ pub fn update_object_with<T, E>(
 
 /// Lists the nodes that have this label, or all.
 pub fn list_nodes(api: &ApiClient, label: &str) -> Result<Vec<ClusterNode>, HostError> {
-    let path = format!("/api/v1/nodes?labelSelector={label}");
-    collect_items(|path| api.get(path), &path, |node| Some(ClusterNode::from_json(node)))
+    api.collect_items(&format!("{NODES_PATH}?labelSelector={label}"), |node| Some(ClusterNode::from_node(&node)))
 }
 
 /// Reads the nodes with these names, as far as they exist.
 pub fn read_nodes<'a>(api: &ApiClient, names: impl Iterator<Item = &'a String>) -> Result<Vec<ClusterNode>, ApiError> {
-    let nodes = names.filter_map(|name| api.get_optional(&format!("/api/v1/nodes/{name}")).transpose());
-    nodes.map(|node| Ok(ClusterNode::from_json(&node?))).collect()
+    names.filter_map(|name| api.read_node(name).transpose()).map(|node| Ok(ClusterNode::from_node(&node?))).collect()
 }
 
 pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Result<(), HostError> {
-    let mut patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(report)?}}});
-    patch["metadata"]["labels"] = json!({addons::NODE_LABEL: ""});
+    let mut labels = json!({addons::NODE_LABEL: ""});
     // A trial that was cut short may have left it.
     if report.is_settled {
-        patch["metadata"]["labels"][scheduled_pod::NODE_LABEL] = json!(null);
+        labels[scheduled_pod::NODE_LABEL] = json!(null);
     }
-    api.merge_patch(&format!("/api/v1/nodes/{node}"), &patch).map(drop).context("can't report this node's release")
+    let metadata = json!({"labels": labels, "annotations": {REPORT_ANNOTATION: serde_json::to_string(report)?}});
+    api.patch_node(node, &json!({"metadata": metadata})).context("can't report this node's release")
 }
 
 /// Takes the add-ons' pods from the nodes that have gone back to a release without their programs.
@@ -77,7 +75,7 @@ pub fn unlabel_older_nodes<'a>(api: &ApiClient, nodes: impl Iterator<Item = &'a 
     let patch = json!({"metadata": {"labels": {addons::NODE_LABEL: null}}});
     let is_older = |node: &&ClusterNode| node.report.as_ref().is_some_and(|report| report.settings.is_none());
     let mut labelled = nodes.filter(is_older).filter(|node| node.labels.contains_key(addons::NODE_LABEL));
-    labelled.try_for_each(|node| api.merge_patch(&format!("/api/v1/nodes/{}", node.name), &patch).map(drop))
+    labelled.try_for_each(|node| api.patch_node(&node.name, &patch))
 }
 
 /// Names a node that holds the upgrade lease. Returns none without an API server, so that a broken cluster can be

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
+use model::api_objects::ObjectReference;
+use model::api_objects::{Object, format_node_path};
 use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
@@ -96,10 +98,11 @@ pub fn write_text(api: &ApiClient, text: &str) -> Result<(), ApiError> {
 /// Applies the objects of [`access::build_objects`], and deletes those of other Secrets.
 pub fn apply_access(api: &ApiClient, objects: &[Value]) -> Result<(), HostError> {
     objects.iter().try_for_each(|object| api.apply(object).map(drop))?;
+    let wanted: Vec<_> = objects.iter().map(|object| ObjectReference::from_object(object).name).collect();
     for resource in ["rolebindings", "roles"] {
-        let list = api.get(&format!("{RBAC_PATH}/{resource}?labelSelector={}", access::SECRET_LABEL))?;
-        let names = list["items"].as_array().into_iter().flatten().filter_map(|it| it["metadata"]["name"].as_str());
-        for name in names.filter(|name| !objects.iter().any(|object| object["metadata"]["name"] == *name)) {
+        let existing: Vec<Object> =
+            api.list(&format!("{RBAC_PATH}/{resource}?labelSelector={}", access::SECRET_LABEL))?;
+        for name in existing.iter().map(|it| &it.metadata.name).filter(|name| !wanted.contains(name)) {
             api.delete(&format!("{RBAC_PATH}/{resource}/{name}"))?;
         }
     }
@@ -115,8 +118,9 @@ pub fn apply_marks(
     for (node, lease) in state.leases.iter().filter_map(|(name, lease)| Some((nodes.get(name)?, lease))) {
         let marks = state.settings.as_ref().and_then(|rollout| rollout.find_missing_marks(lease, node));
         let Some((marks, report)) = marks.zip(node.find_settings_report()) else { continue };
-        let path = format!("/api/v1/nodes/{}", node.name);
-        match api.merge_patch(&path, &marks.build_patch(&api.get(&path)?, &report.first_marks, node.is_control_plane)) {
+        let path = format_node_path(&node.name);
+        match api.merge_patch(&path, &marks.build_patch(&api.read(&path)?, &report.first_marks, node.is_control_plane))
+        {
             // The next round tries again.
             Err(error) if error.status() == Some(409) => {}
             patched => patched.map(drop).context(format!("can't set the labels and taints of {}", node.name))?,

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::api_objects::{Node, Taint};
 use crate::hex::encode_hex;
 use crate::kubernetes::addons::build_control_plane_labels;
-use crate::kubernetes::kubelet::{is_restricted_label, parse_taint};
+use crate::kubernetes::kubelet::is_restricted_label;
 use crate::revision::{DIGEST_LABEL, Revision};
 use crate::settings::Settings;
 
@@ -50,15 +51,15 @@ impl NodeMarks {
         marks
     }
 
-    pub fn read_record(node: &Value) -> Self {
-        let record = node["metadata"]["annotations"][RECORD_ANNOTATION].as_str();
-        let genuine = record.filter(|record| node["metadata"]["labels"][DIGEST_LABEL] == digest_record(record));
+    pub fn read_record(node: &Node) -> Self {
+        let record = node.metadata.annotations.get(RECORD_ANNOTATION);
+        let genuine = record.filter(|record| node.metadata.labels.get(DIGEST_LABEL) == Some(&digest_record(record)));
         genuine.and_then(|record| serde_json::from_str(record).ok()).unwrap_or_default()
     }
 
     /// Builds the merge patch that gives a Node these marks in place of the recorded ones. `first` is what the node says
     /// about its first boot: a worker gets no label by it that it may not set itself.
-    pub fn build_patch(&self, node: &Value, first: &NodeMarks, is_control_plane: bool) -> Value {
+    pub fn build_patch(&self, node: &Node, first: &NodeMarks, is_control_plane: bool) -> Value {
         let recorded = NodeMarks::read_record(node);
         let mut first_labels = first.labels.clone();
         match is_control_plane {
@@ -71,21 +72,19 @@ impl NodeMarks {
         let record = (*self != NodeMarks::default()).then(|| json!(self).to_string());
         labels.insert(DIGEST_LABEL.to_owned(), json!(record.as_deref().map(digest_record)));
         // The list of taints is replaced as a whole, so the patch is for this version of the Node only.
-        let version = &node["metadata"]["resourceVersion"];
+        let version = &node.metadata.resource_version;
         json!({
             "metadata": {"resourceVersion": version, "labels": labels, "annotations": {RECORD_ANNOTATION: record}},
-            "spec": {"taints": self.replace_taints(&node["spec"]["taints"], &recorded, first)},
+            "spec": {"taints": self.replace_taints(&node.spec.taints, &recorded, first)},
         })
     }
 
-    fn replace_taints(&self, present: &Value, recorded: &NodeMarks, first: &NodeMarks) -> Vec<Value> {
-        let parse = |marks: &NodeMarks| marks.taints.iter().filter_map(|text| parse_taint(text)).collect::<Vec<_>>();
-        let has = |list: &[Value], taint: &Value| {
-            list.iter().any(|it| ["key", "effect"].iter().all(|key| it[key] == taint[key]))
-        };
+    fn replace_taints(&self, present: &[Taint], recorded: &NodeMarks, first: &NodeMarks) -> Vec<Taint> {
+        let parse = |marks: &NodeMarks| marks.taints.iter().filter_map(|text| Taint::parse(text)).collect::<Vec<_>>();
+        let has = |list: &[Taint], taint: &Taint| list.iter().any(|it| it.conflicts_with(taint));
         let (recorded, mut taints) = (parse(recorded), Vec::new());
         let restored = parse(first).into_iter().filter(|taint| has(&recorded, taint));
-        let others = present.as_array().into_iter().flatten().filter(|taint| !has(&recorded, taint)).cloned();
+        let others = present.iter().filter(|taint| !has(&recorded, taint)).cloned();
         for taint in parse(self).into_iter().chain(restored).chain(others) {
             if !has(&taints, &taint) {
                 taints.push(taint);

@@ -180,16 +180,17 @@ fn removed_marks_return_to_their_first_values_and_a_worker_cannot_forge_any() {
     let (role, by_hand) = ("node-role.kubernetes.io/edge", json!({"key": "hand", "effect": "NoSchedule"}));
     let first = marks(json!({"disk": "hdd", role: "forged"}), json!(["a=1:NoSchedule"]));
     let given = marks(json!({"disk": "ssd", role: ""}), json!(["a=2:NoSchedule", "b:NoExecute"]));
-    let mut node = given.build_patch(&json!({"spec": {"taints": [by_hand]}}), &first, false);
-    assert_eq!((NodeMarks::read_record(&node), node["spec"]["taints"].as_array().unwrap().len()), (given, 3));
-    let patch = NodeMarks::default().build_patch(&node, &first, false);
+    let read = |node: &Value| serde_json::from_value::<crate::api_objects::Node>(node.clone()).unwrap();
+    let mut node = given.build_patch(&read(&json!({"spec": {"taints": [by_hand]}})), &first, false);
+    assert_eq!((NodeMarks::read_record(&read(&node)), node["spec"]["taints"].as_array().unwrap().len()), (given, 3));
+    let patch = NodeMarks::default().build_patch(&read(&node), &first, false);
     assert_eq!(
         [&patch["metadata"]["labels"]["disk"], &patch["metadata"]["labels"][role]],
         [&json!("hdd"), &Value::Null]
     );
     assert_eq!(patch["spec"]["taints"], json!([{"key": "a", "value": "1", "effect": "NoSchedule"}, by_hand]));
     node["metadata"]["annotations"]["kubeboot.local/marks"] = json!(r#"{"taints":["hand:NoSchedule"]}"#);
-    assert_eq!(NodeMarks::read_record(&node), NodeMarks::default());
+    assert_eq!(NodeMarks::read_record(&read(&node)), NodeMarks::default());
 }
 
 #[test]

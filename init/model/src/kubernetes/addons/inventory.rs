@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::api_objects::ObjectReference;
 use crate::kubernetes::addons::{AddOn, is_known_addon};
 use crate::settings::is_dns_name;
 
@@ -19,55 +20,13 @@ const KEPT_KINDS: [&str; 4] = ["CustomResourceDefinition", "Namespace", "Persist
 /// Label of every applied object. Its value is the add-on's name. An object without it is the user's.
 pub const ADDON_LABEL: &str = "kubeboot.local/addon";
 
-/// Identifies an object.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ObjectReference {
-    /// `apps/v1`
-    pub api_version: String,
-    /// `Deployment`
-    pub kind: String,
-    /// Empty for a cluster-scoped object.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub namespace: String,
-    /// The object's name.
-    pub name: String,
-}
-
 /// Objects by add-on.
 pub type Inventory = BTreeMap<String, BTreeSet<ObjectReference>>;
 
 impl ObjectReference {
-    /// Returns the reference to an object.
-    pub fn from_object(object: &Value) -> Self {
-        let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-        ObjectReference {
-            api_version: text("/apiVersion"),
-            kind: text("/kind"),
-            namespace: text("/metadata/namespace"),
-            name: text("/metadata/name"),
-        }
-    }
-
     /// Whether the object stays when it is dropped.
     pub fn holds_data(&self) -> bool {
         KEPT_KINDS.contains(&self.kind.as_str())
-    }
-
-    /// Returns an object with only the fields that identify it.
-    pub fn to_object(&self) -> Value {
-        let mut metadata = json!({"name": self.name});
-        if !self.namespace.is_empty() {
-            metadata["namespace"] = json!(self.namespace);
-        }
-        json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": metadata})
-    }
-}
-
-impl std::fmt::Display for ObjectReference {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let separator = if self.namespace.is_empty() { "" } else { "/" };
-        write!(f, "{} {}{separator}{}", self.kind, self.namespace, self.name)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Changes objects in the real API server, and expects the agent to react long before its next resync.
 
+use model::api_objects::CONTROL_PLANE_LABEL;
 use model::cluster_records::{TokenOrigin, TokenRecord};
 use model::kubernetes::addons::{admission, node_networks};
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use serde_json::{Value, json};
 
 use crate::server::tests::agent::*;

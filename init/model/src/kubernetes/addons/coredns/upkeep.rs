@@ -3,52 +3,63 @@
 
 use serde_json::Value;
 
-use crate::health::takes_pods;
+use crate::api_objects::api_types;
+use crate::api_objects::{CONTROL_PLANE_LABEL, Node, Object, Pod};
 use crate::kubernetes::addons::coredns::NAME;
 
 pub const DEPLOYMENT_PATH: &str = "/apis/apps/v1/namespaces/kube-system/deployments/coredns";
 pub const PODS_PATH: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=k8s-app%3Dkube-dns";
 
-/// Takes the replicas and resources out of `wanted` that another field manager than `own` has set in `existing`. A
-/// forced server-side apply would set them back.
-pub fn leave_out_admins_fields(wanted: &mut Value, existing: &Value, own: &str) {
-    let entries = existing["metadata"]["managedFields"].as_array().into_iter().flatten();
-    let container = format!("k:{{\"name\":\"{NAME}\"}}");
-    for spec in entries.filter(|entry| entry["manager"] != own).map(|entry| &entry["fieldsV1"]["f:spec"]) {
-        remove_listed_fields(wanted.pointer_mut("/spec"), spec, &["replicas"]);
-        let resources = &spec["f:template"]["f:spec"]["f:containers"][&container]["f:resources"];
-        for kind in ["limits", "requests"] {
-            let object = wanted.pointer_mut(&format!("/spec/template/spec/containers/0/resources/{kind}"));
-            remove_listed_fields(object, &resources[format!("f:{kind}")], &["cpu", "memory"]);
-        }
-    }
+/// The fields of the Deployment that an admin may change, each as the pointer to its parent and its name.
+const ADMINS_FIELDS: [(&str, &str); 5] = [
+    ("/spec", "replicas"),
+    ("/spec/template/spec/containers/0/resources/limits", "cpu"),
+    ("/spec/template/spec/containers/0/resources/limits", "memory"),
+    ("/spec/template/spec/containers/0/resources/requests", "cpu"),
+    ("/spec/template/spec/containers/0/resources/requests", "memory"),
+];
+
+api_types! {
+    /// The part of an object's metadata that says who has set which fields.
+    pub struct FieldOwners { managed_fields: Vec<ManagedFieldsEntry> }
+    pub struct ManagedFieldsEntry { manager: String, fields_v1: Value }
 }
 
-fn remove_listed_fields(object: Option<&mut Value>, listed: &Value, names: &[&str]) {
-    if let Some(object) = object.and_then(Value::as_object_mut) {
-        object.retain(|name, _| !names.contains(&name.as_str()) || listed.get(format!("f:{name}")).is_none());
+/// Takes the replicas and resources out of `wanted` that another field manager than `own` has set in `existing`. A
+/// forced server-side apply would set them back.
+pub fn leave_out_admins_fields(wanted: &mut Value, existing: &Object<FieldOwners>, own: &str) {
+    for (parent, name) in ADMINS_FIELDS {
+        // FieldsV1 writes a field as `f:NAME`, and an item of a list as `k:` with its key.
+        let managed =
+            format!("{parent}/{name}").replace('/', "/f:").replace("f:0", &format!("k:{{\"name\":\"{NAME}\"}}"));
+        if existing
+            .metadata
+            .managed_fields
+            .iter()
+            .any(|it| it.manager != own && it.fields_v1.pointer(&managed).is_some())
+        {
+            wanted.pointer_mut(parent).and_then(Value::as_object_mut).and_then(|fields| fields.remove(name));
+        }
     }
 }
 
 /// Returns the newest pod and its node, if there are several, all ready, and all on that node. The scheduler never
 /// moves a pod, so they would stay there after a drain.
-pub fn find_crowded_pod(pods: &[Value]) -> Option<(&Value, &str)> {
-    let newest = pods.iter().max_by_key(|pod| ["creationTimestamp", "uid"].map(|key| pod["metadata"][key].as_str()))?;
-    let node = newest["spec"]["nodeName"].as_str()?;
-    let is_settled = |pod: &Value| {
-        pod["spec"]["nodeName"] == node
-            && pod["status"]["containerStatuses"][0]["ready"] == true
-            && pod["metadata"]["deletionTimestamp"].is_null()
+pub fn find_crowded_pod(pods: &[Pod]) -> Option<(&Pod, &str)> {
+    let newest = pods.iter().max_by_key(|pod| (&pod.metadata.creation_timestamp, &pod.metadata.uid))?;
+    let node = newest.spec.node_name.as_str();
+    let is_settled = |pod: &Pod| {
+        pod.spec.node_name == node
+            && pod.status.container_statuses.first().is_some_and(|container| container.ready)
+            && pod.metadata.deletion_timestamp.is_none()
     };
     (pods.len() > 1 && pods.iter().all(is_settled)).then_some((newest, node))
 }
 
 /// Whether the scheduler may put CoreDNS on this Node.
-pub fn accepts_coredns(node: &Value) -> bool {
-    let is_tolerated = |taint: &Value| {
-        matches!(taint["key"].as_str(), Some("CriticalAddonsOnly" | "node-role.kubernetes.io/control-plane"))
-    };
-    takes_pods(node) && node["spec"]["taints"].as_array().into_iter().flatten().all(is_tolerated)
+pub fn accepts_coredns(node: &Node) -> bool {
+    node.takes_pods()
+        && node.spec.taints.iter().all(|taint| matches!(taint.key.as_str(), "CriticalAddonsOnly" | CONTROL_PLANE_LABEL))
 }
 
 /// Lists the name servers of a `resolv.conf`, sorted: systemd-resolved changes their order when one fails.
@@ -72,13 +83,36 @@ mod tests {
                 let (metadata, status) = (json!({"uid": index.to_string()}), json!([{"ready": ready}]));
                 json!({"metadata": metadata, "spec": {"nodeName": node}, "status": {"containerStatuses": status}})
             };
-            let pods: Vec<_> = pods.iter().enumerate().map(build).collect();
-            find_crowded_pod(&pods).map(|(pod, _)| pod["metadata"]["uid"].clone())
+            let pods: Vec<Pod> = serde_json::from_value(pods.iter().enumerate().map(build).collect()).unwrap();
+            find_crowded_pod(&pods).map(|(pod, _)| pod.metadata.uid.clone())
         };
-        assert_eq!(find(&[("a", true), ("a", true)]), Some(json!("1")));
+        assert_eq!(find(&[("a", true), ("a", true)]), Some("1".to_owned()));
         for pods in [&[("a", true)][..], &[("a", true), ("b", true)], &[("a", false), ("a", true)], &[]] {
             assert_eq!(find(pods), None, "{pods:?}");
         }
+    }
+
+    #[test]
+    fn only_the_replicas_and_resources_that_an_admin_has_set_are_left_out() {
+        let build =
+            |resources: Value| json!({"template": {"spec": {"containers": [{"image": "a", "resources": resources}]}}});
+        let mut wanted =
+            json!({"spec": build(json!({"limits": {"memory": "1"}, "requests": {"cpu": "1", "memory": "1"}}))});
+        wanted["spec"]["replicas"] = json!(2);
+        let entry = |manager: &str, container: &str, resources: Value| {
+            let containers =
+                json!({format!(r#"k:{{"name":"{container}"}}"#): {"f:image": {}, "f:resources": resources}});
+            json!({"manager": manager, "fieldsV1": {"f:spec": {"f:template": {"f:spec": {"f:containers": containers}}}}})
+        };
+        let entries = [
+            entry("kubectl", NAME, json!({"f:limits": {"f:memory": {}}})),
+            entry("kubectl", "sidecar", json!({"f:requests": {"f:memory": {}}})),
+            entry("own", NAME, json!({"f:requests": {"f:cpu": {}}})),
+            json!({"manager": "autoscaler", "fieldsV1": {"f:spec": {"f:replicas": {}}}}),
+        ];
+        let existing = serde_json::from_value(json!({"metadata": {"managedFields": entries}})).unwrap();
+        leave_out_admins_fields(&mut wanted, &existing, "own");
+        assert_eq!(wanted["spec"], build(json!({"limits": {}, "requests": {"cpu": "1", "memory": "1"}})));
     }
 
     #[test]

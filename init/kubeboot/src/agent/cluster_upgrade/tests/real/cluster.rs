@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::api_objects::CONTROL_PLANE_LABEL;
 use model::certificates::profile::build_node_specs;
 use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
 use model::cluster_upgrade::object::UpgradeObject;
@@ -15,7 +16,6 @@ use model::settings::Role;
 use model::slots::{ReleaseLocation, SlotEvent};
 use model::upgrade::UpgradeOptions;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use protocol::enrolment::api_server_releases::CONTROL_PLANE_LABEL;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
