@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use base64::Engine;
-use model::api_objects::{ApiResource, ApiResourceList, List, Node, Status, format_node_path};
+use model::api_objects::{ApiResource, ApiResourceList, List, Node, ObjectReference, Status, format_node_path};
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
 use model::plan::record::ApiEndpoints;
 use reqwest::Method;
@@ -392,21 +392,17 @@ impl ApiClient {
     /// # Errors
     /// [`ApiError::ErrorResponse`] if one of these is missing, or if the server does not know the kind.
     pub fn object_path(&self, object: &Value) -> Result<String, ApiError> {
-        let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-        let (version, kind, name) = (text("/apiVersion"), text("/kind"), text("/metadata/name"));
+        let ObjectReference { api_version: version, kind, namespace, name } = ObjectReference::from_object(object);
         let not_found =
             |message: String| ApiError::ErrorResponse { request: format!("{kind} {name}"), status: 404, message };
         if version.is_empty() || kind.is_empty() || name.is_empty() {
             return Err(not_found("expected apiVersion, kind and metadata.name".to_owned()));
         }
         let resource = self
-            .find_resource(version, kind)?
+            .find_resource(&version, &kind)?
             .ok_or_else(|| not_found(format!("the server has no {version} {kind}")))?;
-        let namespace = match text("/metadata/namespace") {
-            "" => "default",
-            namespace => namespace,
-        };
-        let base = build_group_path(version);
+        let namespace = if namespace.is_empty() { "default" } else { &namespace };
+        let base = build_group_path(&version);
         Ok(match resource.namespaced {
             true => format!("{base}/namespaces/{namespace}/{}/{name}", resource.name),
             false => format!("{base}/{}/{name}", resource.name),

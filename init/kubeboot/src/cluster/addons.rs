@@ -1,6 +1,6 @@
 //! Finds out which add-ons the cluster is to have, and how they are.
 
-use model::api_objects::ObjectReference;
+use model::api_objects::{Object, ObjectReference};
 use model::cluster_upgrade::UpgradeState;
 use model::kubernetes::addons::inventory::{self, INVENTORY_LABEL, INVENTORY_PREFIX, belongs_to_addon};
 use model::kubernetes::addons::selection::{CONFIG_MAPS_PATH, FIRST_VALUES};
@@ -39,7 +39,7 @@ pub fn gather_inputs(root: &SystemRoot, api: &ApiClient, selection: &Selection) 
         has_name_servers: !dns::read_name_servers(root).is_empty(),
         node_count: reconcile::count_nodes_up_to_two(api)?,
         kubelet_authority: read(&format!("{}/kubelet-serving-ca.crt", paths::PKI))?,
-        is_default_class: storage::is_default_class(&api.get(storage::CLASSES_PATH)?),
+        is_default_class: storage::is_default_class(&api.list(storage::CLASSES_PATH)?),
         metallb_definitions: manifests::parse_objects(&definitions)
             .map_err(HostError::unexpected)
             .context(DEFINITIONS_PATH)?,
@@ -52,7 +52,7 @@ pub fn find_conflict(api: &ApiClient, addon: &AddOn) -> Result<Option<String>, A
     for object in addon.objects.iter().filter(|_| ![rbac::NAME, coredns::NAME].contains(&addon.name.as_str())) {
         let reference = ObjectReference::from_object(object);
         if reference.kind != "Namespace"
-            && find_object(api, object)?.is_some_and(|(_, it)| !belongs_to_addon(&it, &addon.name))
+            && find_object::<Object>(api, object)?.is_some_and(|(_, it)| !belongs_to_addon(&it.metadata, &addon.name))
         {
             return Ok(Some(reference.to_string()));
         }
@@ -74,7 +74,9 @@ pub fn list_addons(
     for definition in &ADDONS {
         let (addon, applied) = (definition.build(&settings, &inputs), recorded.contains_key(definition.name));
         let (mut ready_pods, mut wanted_pods) = (0, 0);
-        for workload in addon.objects.iter().filter(|it| applied && it["apiVersion"] == "apps/v1") {
+        for workload in
+            addon.objects.iter().filter(|it| applied && ObjectReference::from_object(it).api_version == "apps/v1")
+        {
             let (ready, wanted) = find_object(api, workload)?.map_or((0, 1), |(_, existing)| count_pods(&existing));
             (ready_pods, wanted_pods) = (ready_pods + ready, wanted_pods + wanted);
         }
@@ -82,8 +84,8 @@ pub fn list_addons(
         let (purpose, enabled) = (definition.purpose.to_owned(), selection.has(definition));
         addons.push(AddOnStatus { name: addon.name, purpose, enabled, applied, ready_pods, wanted_pods, conflict });
     }
-    let own = api.get(&format!("{CONFIG_MAPS_PATH}?labelSelector={INVENTORY_LABEL}"))?;
-    let names = own["items"].as_array().into_iter().flatten().filter_map(|it| it["metadata"]["name"].as_str());
-    let manifests = names.filter_map(|name| name.strip_prefix(INVENTORY_PREFIX)).map(str::to_owned).collect();
+    let own: Vec<Object> = api.list(&format!("{CONFIG_MAPS_PATH}?labelSelector={INVENTORY_LABEL}"))?;
+    let manifests =
+        own.iter().filter_map(|it| it.metadata.name.strip_prefix(INVENTORY_PREFIX)).map(str::to_owned).collect();
     Ok(AddOnList { addons, settings: selection, manifests })
 }

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use model::api_objects::ObjectReference;
+use model::api_objects::{Object, ObjectReference};
 use model::kubernetes::addons::AddOn;
 use model::kubernetes::addons::inventory::{self, AppliedObjects, INVENTORY_LABEL, INVENTORY_PREFIX, Inventory};
 use model::kubernetes::addons::selection::CONFIG_MAPS_PATH;
+use model::settings::programs::merge_values;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::api_client::{ApiClient, ApiError};
@@ -36,7 +38,7 @@ pub fn apply_addons(
     recorded.retain(|name, _| !newer.contains_key(name));
     let save = |objects: &Inventory| {
         let mut config_map = inventory::build_config_map(objects);
-        newer.iter().for_each(|(name, entry)| config_map["data"][name] = entry.clone());
+        merge_values(&mut config_map, &json!({"data": newer}));
         api.apply(&config_map)
     };
     Ok((apply_sets(api, wanted, [&recorded, &desired], purge, save)?, newer.keys().cloned().collect()))
@@ -52,8 +54,7 @@ pub fn apply_own_manifests(api: &ApiClient, wanted: AddOn, purge: bool) -> Resul
             return api.delete(&path).map(Value::from);
         }
         let mut config_map = inventory::build_config_map(objects);
-        (config_map["metadata"]["name"], config_map["metadata"]["labels"]) =
-            (json!(name), json!({INVENTORY_LABEL: ""}));
+        merge_values(&mut config_map, &json!({"metadata": {"name": name, "labels": {INVENTORY_LABEL: ""}}}));
         api.apply(&config_map)
     };
     let wanted = [wanted];
@@ -73,20 +74,21 @@ fn apply_sets(
     }
     let (mut changes, mut applied, mut patience) = (AppliedObjects::default(), BTreeSet::new(), Duration::ZERO);
     for object in wanted.iter().flat_map(inventory::label_objects) {
-        let answer = apply_object(api, &object, patience).context(ObjectReference::from_object(&object))?;
-        applied.extend(answer["metadata"]["uid"].as_str().map(str::to_owned));
+        let reference = ObjectReference::from_object(&object);
+        let answer: Object = serde_json::from_value(apply_object(api, &object, patience).context(&reference)?)?;
+        applied.extend(Some(answer.metadata.uid).filter(|uid| !uid.is_empty()));
         changes.applied += 1;
-        if object["kind"] == "CustomResourceDefinition" {
+        if reference.kind == "CustomResourceDefinition" {
             patience = clock::monotonic() + DEFINITION_TIMEOUT;
         }
     }
     for (set, reference) in inventory::find_dropped_objects(&combined, desired) {
         systemd::notify_watchdog();
-        let Some((path, existing)) = find_object(api, &reference.to_object())? else { continue };
+        let Some((path, existing)) = find_object::<Object>(api, &reference.to_object())? else { continue };
         // One object has several references: with another version of its kind, or with the default namespace spelled out.
-        let is_wanted = existing["metadata"]["uid"].as_str().is_some_and(|uid| applied.contains(uid));
+        let is_wanted = applied.contains(&existing.metadata.uid);
         let list = match () {
-            () if is_wanted || !inventory::belongs_to_addon(&existing, &set) => continue,
+            () if is_wanted || !inventory::belongs_to_addon(&existing.metadata, &set) => continue,
             () if reference.holds_data() => &mut changes.kept,
             () if !purge => &mut changes.outdated,
             () if api.delete(&path)? => &mut changes.removed,
@@ -114,12 +116,12 @@ fn apply_object(api: &ApiClient, object: &Value, patience: Duration) -> Result<V
 }
 
 /// Returns the path and the present state of an object, if it exists.
-pub fn find_object(api: &ApiClient, object: &Value) -> Result<Option<(String, Value)>, ApiError> {
+pub fn find_object<T: DeserializeOwned>(api: &ApiClient, object: &Value) -> Result<Option<(String, T)>, ApiError> {
     match api.object_path(object) {
         // The API server does not know the kind: deleting its CustomResourceDefinition deleted the object too.
         Err(error) if error.status() == Some(404) => Ok(None),
         Err(error) => Err(error),
-        Ok(path) => Ok(api.get_optional(&path)?.map(|existing| (path, existing))),
+        Ok(path) => Ok(api.read_optional(&path)?.map(|existing| (path, existing))),
     }
 }
 

@@ -129,8 +129,8 @@ pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(
 pub fn update_own_address(root: &SystemRoot, node: &NodeIdentity) -> Result<(), HostError> {
     let peer_url = format_peer_url(node.address);
     // The health checks report a member that does not run.
-    let Ok(known) = EtcdClient::new(root, &peer_url)?.api.get("/members") else { return Ok(()) };
-    let Some((id, mut urls)) = etcd::find_own_member(&known, &node.name) else { return Ok(()) };
+    let Ok(known) = EtcdClient::new(root, &peer_url)?.api.read("/members") else { return Ok(()) };
+    let Some((id, mut urls)) = etcd::find_own_member(known, &node.name) else { return Ok(()) };
     urls.insert(0, format_client_url(node.address));
     urls.extend(list_other_client_urls(root, node.address));
     let (client, members) = connect_to_healthy_member(root, &urls)?;
@@ -170,7 +170,7 @@ pub fn check_other_control_planes(root: &SystemRoot, this_node: &ThisNode) -> Re
 pub fn hand_over_leadership(root: &SystemRoot, this_node: &ThisNode) {
     let transfer = || {
         let client = EtcdClient::new(root, &format_client_url(this_node.node.address))?;
-        let status = client.send_request(etcd::read_status())?;
+        let status = client.read_status()?;
         let Some(request) = etcd::plan_leadership_transfer(&status, &client.list_members()?) else { return Ok(()) };
         check_other_control_planes(root, this_node)?;
         client.send_request(request).map(|_| info!("another member of etcd is its leader now"))

@@ -142,7 +142,7 @@ fn member_that_has_moved_and_missed_much_returns_through_another_one() {
     let (id, urls) = wait::wait_until("the known members", TIMEOUT, POLL_INTERVAL, || {
         let text = client.get(format!("{}/members", MOVED.peer_url)).send().and_then(|answer| answer.text());
         let answer = serde_json::from_str(&text.map_err(|error| error.to_string())?).unwrap();
-        etcd::find_own_member(&answer, MOVED.name).ok_or_else(|| read_log_end(&log))
+        etcd::find_own_member(answer, MOVED.name).ok_or_else(|| read_log_end(&log))
     })
     .unwrap();
     assert_eq!(urls, [FIRST.client_url]);

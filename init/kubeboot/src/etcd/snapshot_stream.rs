@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use model::api_objects::api_types;
 use model::etcd::CLIENT_PORT;
 use model::kubernetes::select_loopback_address;
 use model::plan::record::NodeIdentity;
-use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::etcd::{EtcdClient, format_client_url};
@@ -72,17 +72,22 @@ impl Read for SnapshotStream {
     }
 }
 
+api_types! {
+    struct StreamMessage { result: SnapshotResponse, error: StreamError }
+    struct SnapshotResponse { blob: Option<String>, #[serde(rename = "remaining_bytes")] remaining_bytes: String }
+    struct StreamError { message: Option<String> }
+}
+
 /// Returns the bytes of a `SnapshotResponse`, and how many of the database follow.
 fn read_message(lines: &mut dyn BufRead) -> io::Result<(Vec<u8>, u64)> {
     let mut line = Vec::new();
     lines.take(MAX_LINE_LENGTH).read_until(b'\n', &mut line)?;
-    let message: Value = serde_json::from_slice(&line).unwrap_or_default();
-    let blob = message["result"]["blob"].as_str().and_then(|blob| STANDARD.decode(blob).ok()).ok_or_else(|| {
-        let reason = message["error"]["message"].as_str().unwrap_or("no reason was given");
+    let StreamMessage { result, error } = serde_json::from_slice(&line).unwrap_or_default();
+    let blob = result.blob.and_then(|blob| STANDARD.decode(blob).ok()).ok_or_else(|| {
+        let reason = error.message.as_deref().unwrap_or("no reason was given");
         io::Error::other(format!("etcd's snapshot ends early: {reason}"))
     })?;
-    let remaining = message["result"]["remaining_bytes"].as_str().and_then(|count| count.parse().ok());
-    Ok((blob, remaining.unwrap_or_default()))
+    Ok((blob, result.remaining_bytes.parse().unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use model::api_objects::api_types;
 use model::etcd::snapshots::{Snapshot, SnapshotKind, choose_revision_bump, parse_snapshot_number, plan_snapshot};
 use model::hex::encode_hex;
 use model::kubernetes::select_loopback_address;
@@ -13,7 +14,6 @@ use model::paths;
 use model::plan::record::NodeIdentity;
 use model::preflight::format_size;
 use nix::fcntl::Flock;
-use serde_json::Value;
 use tracing::warn;
 
 use crate::etcd::snapshot_stream::SnapshotStream;
@@ -101,12 +101,13 @@ impl WorkFolder {
         file: &Path,
         has_digest: bool,
     ) -> Result<PathBuf, HostError> {
-        let status: Value =
+        api_types! { struct SnapshotStatus { revision: u64 } }
+        let SnapshotStatus { revision } =
             serde_json::from_str(&run_etcdutl(root, "status", file, &["--write-out=json".to_owned()])?)?;
         let running = EtcdClient::new(root, &format_client_url(select_loopback_address(node.address)))
             .and_then(|client| client.read_status())
             .map_or(0, |status| status.revision);
-        let revision = status["revision"].as_u64().unwrap_or_default();
+
         let (data, url) = (self.path.join("data"), format_peer_url(node.address));
         let flags = [
             format!("--data-dir={}", data.display()),

@@ -76,7 +76,7 @@ pub fn take_upkeep_step(
             }
         }
         Some(UpkeepStep::HandOverLeadership) => {
-            let request = etcd::plan_leadership_transfer(&own.send_request(etcd::read_status())?, &members);
+            let request = etcd::plan_leadership_transfer(&own.read_status()?, &members);
             request.map(|request| own.send_request(request)).transpose()?;
         }
         Some(UpkeepStep::LiftAlarms) => {

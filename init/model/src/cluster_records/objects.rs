@@ -8,11 +8,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::api_objects::omit_nulls;
 use crate::certificates::{UnixSeconds, profile};
 use crate::cluster_records::{NodeRecord, TokenOrigin, TokenRecord, shorten_token_id};
 use crate::hex::{decode_hex, encode_hex};
 use crate::newer_data::{NewerData, ReadError, parse_json};
 use crate::release::timestamp::Timestamp;
+use crate::settings::programs::merge_values;
 use crate::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 
 /// The namespace of all objects.
@@ -57,21 +59,18 @@ pub fn format_removal_object_name(key: &[u8; 32]) -> String {
 /// Builds the object that marks a node key as removed. For people it also says which node it was, and when it was
 /// removed.
 pub fn build_removal(node: &NodeRecord, now: UnixSeconds) -> Value {
-    let mut object = json!({
+    // A removed control plane knows the cluster's keys anyway, so reserving its name would protect nothing.
+    let reserved = (node.role == NodeRole::Worker).then_some(&node.name);
+    omit_nulls(json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": {
             "name": format_removal_object_name(&node.public_key),
             "namespace": NAMESPACE,
-            "labels": {KIND_LABEL: REMOVAL_KIND, ROLE_LABEL: format_role(node.role)},
+            "labels": {KIND_LABEL: REMOVAL_KIND, ROLE_LABEL: format_role(node.role), RESERVED_NAME_LABEL: reserved},
         },
         "data": {"name": node.name, "role": format_role(node.role), "removed": format_time(now)},
-    });
-    // A removed control plane knows the cluster's keys anyway, so reserving its name would protect nothing.
-    if node.role == NodeRole::Worker {
-        object["metadata"]["labels"][RESERVED_NAME_LABEL] = json!(node.name);
-    }
-    object
+    }))
 }
 
 /// Returns when a removal stops reserving the node's name: when a certificate from the time of the removal expires.
@@ -266,7 +265,7 @@ impl NodeObject {
         let data = ConfigMapData::new(object);
         let name = data.text("name")?.to_owned();
         if data.object_name() != format_node_object_name(&name) {
-            return Err(data.field_error("name").into());
+            return Err(data.field_error("name"));
         }
         let address = data.text("address")?.parse().map_err(|_| data.field_error("address"))?;
         let enrolled = match data.text("state")? {
@@ -299,25 +298,26 @@ impl<'a> ConfigMapData<'a> {
     }
 
     /// Returns the text of a field.
-    pub fn text(&self, field: &str) -> Result<&'a str, String> {
+    pub fn text(&self, field: &str) -> Result<&'a str, ReadError> {
         let value = self.0.get("data").and_then(|data| data.get(field));
         value.and_then(Value::as_str).ok_or_else(|| self.field_error(field))
     }
 
-    /// Returns the error message for a damaged field.
-    pub fn field_error(&self, field: &str) -> String {
-        format!("ConfigMap {NAMESPACE}/{} is damaged: its {field} is not what kubeboot wrote", self.object_name())
+    /// Returns the error for a damaged field.
+    pub fn field_error(&self, field: &str) -> ReadError {
+        let name = self.object_name();
+        ReadError::Damaged(format!("ConfigMap {NAMESPACE}/{name} is damaged: its {field} is not what kubeboot wrote"))
     }
 
     /// Returns the error for a field that has none of the values that this release knows.
     pub fn variant_error(&self, field: &str) -> ReadError {
         let object = format!("the {field} of ConfigMap {NAMESPACE}/{}", self.object_name());
         let newer = self.text(field).ok().and_then(|value| NewerData::from_value(&object, value));
-        newer.map_or_else(|| self.field_error(field).into(), ReadError::Newer)
+        newer.map_or_else(|| self.field_error(field), ReadError::Newer)
     }
 
     /// Returns a field that holds a time.
-    pub fn time(&self, field: &str) -> Result<UnixSeconds, String> {
+    pub fn time(&self, field: &str) -> Result<UnixSeconds, ReadError> {
         self.text(field)?.parse().map(|time: Timestamp| time.unix()).map_err(|_| self.field_error(field))
     }
 
@@ -329,7 +329,7 @@ impl<'a> ConfigMapData<'a> {
         }
     }
 
-    fn public_key(&self) -> Result<[u8; 32], String> {
+    fn public_key(&self) -> Result<[u8; 32], ReadError> {
         let key = STANDARD.decode(self.text("key")?).ok().and_then(|bytes| bytes.try_into().ok());
         key.ok_or_else(|| self.field_error("key"))
     }
@@ -343,7 +343,7 @@ pub fn read_resource_version(object: &Value) -> Option<String> {
 /// Sets the resource version that an object replaces.
 pub fn set_resource_version(object: &mut Value, version: Option<&String>) {
     if let Some(version) = version {
-        object["metadata"]["resourceVersion"] = json!(version);
+        merge_values(object, &json!({"metadata": {"resourceVersion": version}}));
     }
 }
 
@@ -396,9 +396,9 @@ impl BootstrapTokens {
         if tokens.bootstrap_key != bootstrap_key {
             return Err(ReadError::Damaged("its tokens come from another seed than this cluster".to_owned()));
         }
-        let decode_key = |text: &str| -> Result<[u8; 32], String> {
-            let bytes = STANDARD.decode(text).map_err(|error| error.to_string())?;
-            bytes.try_into().map_err(|_| "expected keys of 32 bytes".to_owned())
+        let decode_key = |text: &str| -> Result<[u8; 32], ReadError> {
+            let bytes = STANDARD.decode(text).map_err(|error| ReadError::Damaged(error.to_string()))?;
+            bytes.try_into().map_err(|_| ReadError::Damaged("expected keys of 32 bytes".to_owned()))
         };
         let uses_left = control_planes.map(|count| count.saturating_sub(1));
         Ok([

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::cluster_records::objects::NAMESPACE;
+use crate::api_objects::api_types;
+use crate::cluster_records::objects::{ConfigMapData, NAMESPACE};
 use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
 use crate::cluster_upgrade::order::NodeStep;
@@ -27,19 +28,31 @@ const LABEL_PREFIX: &str = "lease.kubeboot.local/";
 /// The ConfigMap. The default stands for one that does not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpgradeObject {
-    /// Has the resource version for compare-and-swap, and the labels and annotations of other tools.
-    pub metadata: Option<Value>,
+    pub metadata: Option<KeptMetadata>,
     /// The admin's keys.
     pub data: BTreeMap<String, String>,
     pub state: UpgradeState,
+}
+
+/// Has the resource version for compare-and-swap, and the labels and annotations of other tools.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeptMetadata {
+    pub labels: BTreeMap<String, String>,
+    #[serde(flatten)]
+    other_fields: Map<String, Value>,
+}
+
+api_types! {
+    struct StoredObject { metadata: Option<KeptMetadata>, data: BTreeMap<String, String> }
 }
 
 impl UpgradeObject {
     pub fn from_config_map(object: &Value) -> Result<Self, ReadError> {
         let name = format!("the key {STATE_KEY} of the ConfigMap {NAMESPACE}/{NAME}");
         let add_fix = |reason| format!("{name} can't be read: {reason}. Fix: remove that key");
-        let data = Option::deserialize(&object["data"]).map_err(|error| add_fix(error.to_string()))?;
-        let mut data: BTreeMap<String, String> = data.unwrap_or_default();
+        let stored = Option::deserialize(object).map_err(|error| ReadError::Damaged(add_fix(error.to_string())))?;
+        let StoredObject { metadata, mut data } = stored.unwrap_or_default();
         let text = data.remove(STATE_KEY).unwrap_or_else(|| "{}".to_owned());
         let manifest_format = read_plain_state(object)["rollout"]["manifest"]["format"].as_u64();
         check_format(&name, manifest_format.unwrap_or_default(), manifest::FORMAT)?;
@@ -48,7 +61,7 @@ impl UpgradeObject {
         if let Some(leases) = state.later_fields.remove(SETTINGS_LEASES) {
             state.leases.append(&mut parse_json(&name, leases.to_string().as_bytes(), 1).map_err(read)?);
         }
-        Ok(UpgradeObject { metadata: object.get("metadata").cloned(), data, state })
+        Ok(UpgradeObject { metadata, data, state })
     }
 
     pub fn to_config_map(&self) -> Value {
@@ -57,25 +70,24 @@ impl UpgradeObject {
         let leases: BTreeMap<_, _> = state.leases.extract_if(.., |_, it| it.step == NodeStep::Configure).collect();
         state.later_fields.extend((!leases.is_empty()).then(|| (SETTINGS_LEASES.to_owned(), json!(leases))));
         data[STATE_KEY] = json!(state).to_string().into();
-        let mut metadata = self.metadata.clone().unwrap_or_else(|| json!({"name": NAME, "namespace": NAMESPACE}));
-        if let Some(fields) = metadata.as_object_mut() {
-            fields.insert("labels".to_owned(), self.build_labels());
-        }
+        let metadata = match self.metadata.clone() {
+            Some(kept) => json!(KeptMetadata { labels: self.build_labels(), ..kept }),
+            None => json!({"name": NAME, "namespace": NAMESPACE, "labels": self.build_labels()}),
+        };
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
     }
 
     /// Returns false if the last writer of the state knew nothing of the labels, as earlier releases don't.
     pub fn has_current_labels(&self) -> bool {
-        self.metadata.as_ref().is_none_or(|metadata| metadata["labels"] == self.build_labels())
+        self.metadata.as_ref().is_none_or(|metadata| metadata.labels == self.build_labels())
     }
 
-    fn build_labels(&self) -> Value {
-        let found = self.metadata.as_ref().and_then(|metadata| metadata["labels"].as_object());
-        let mut labels: Map<_, _> = found.cloned().unwrap_or_default();
+    fn build_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default();
         labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
-        labels.insert(format!("{LABEL_PREFIX}last-event"), self.state.last_event_number().to_string().into());
+        labels.insert(format!("{LABEL_PREFIX}last-event"), self.state.last_event_number().to_string());
         labels.extend(self.state.leases.keys().map(|node| (name_lease_label(node), "".into())));
-        labels.into()
+        labels
     }
 
     pub fn parse_config(&self) -> Result<UpgradeConfig, ConfigError> {
@@ -100,7 +112,7 @@ pub fn read_lease_holder(object: &Value) -> Option<String> {
 }
 
 fn read_plain_state(object: &Value) -> Value {
-    object["data"][STATE_KEY].as_str().and_then(|text| text.parse().ok()).unwrap_or_default()
+    ConfigMapData::new(object).text(STATE_KEY).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 /// Builds the Role and the RoleBinding by which nodes read the ConfigMap.

@@ -352,7 +352,7 @@ proptest! {
 #[test]
 fn labels_name_the_holders_and_keep_those_of_others() {
     let mut cluster = Cluster::new(SAME_MINOR);
-    cluster.object.metadata = Some(serde_json::json!({"labels": {"team": "a"}}));
+    cluster.object.metadata = serde_json::from_str(r#"{"labels": {"team": "a"}, "finalizers": ["b"]}"#).unwrap();
     cluster.start(false);
     for holder in ["cp0", "cp1"] {
         assert_eq!(cluster.run(1), holder);
@@ -360,8 +360,8 @@ fn labels_name_the_holders_and_keep_those_of_others() {
         cluster.object = UpgradeObject::from_config_map(&cluster.object.to_config_map()).unwrap();
         assert!(cluster.object.has_current_labels());
     }
-    let metadata = cluster.object.metadata.unwrap();
-    let labels: std::collections::BTreeSet<_> = metadata["labels"].as_object().unwrap().keys().cloned().collect();
+    assert_eq!(cluster.object.to_config_map()["metadata"]["finalizers"][0], "b");
+    let labels: std::collections::BTreeSet<_> = cluster.object.metadata.unwrap().labels.into_keys().collect();
     // Nodes of different releases must agree on a label's name.
     let expected = ["lease.kubeboot.local/306b6a7bc62143ed", "lease.kubeboot.local/last-event", "team"];
     assert_eq!(labels, expected.map(str::to_owned).into());

@@ -7,8 +7,9 @@ use base64::Engine as _;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
+use crate::api_objects::ConfigMap;
 use crate::certificates::{DAY, UnixSeconds};
-use crate::cluster_records::objects::{ConfigMapData, NAMESPACE, format_time};
+use crate::cluster_records::objects::{ConfigMapData, NAMESPACE, format_time, read_resource_version};
 use crate::console_text::limit_text;
 use crate::settings::{is_url, parse_seconds};
 
@@ -73,10 +74,9 @@ impl SecretData {
 
 impl BackupSchedule {
     /// `is_recipient` says whether age can encrypt for a key.
-    pub fn parse(secret: &Value, is_recipient: impl Fn(&str) -> bool) -> Result<Self, ScheduleError> {
-        let decode = |text: &Value| base64::engine::general_purpose::STANDARD.decode(text.as_str()?).ok();
-        let entries = secret["data"].as_object().into_iter().flatten();
-        let data = SecretData(entries.map(|(key, it)| (key.clone(), decode(it).unwrap_or_default().into())).collect());
+    pub fn parse(secret: &ConfigMap, is_recipient: impl Fn(&str) -> bool) -> Result<Self, ScheduleError> {
+        let decode = |text| base64::engine::general_purpose::STANDARD.decode(text).unwrap_or_default();
+        let data = SecretData(secret.data.iter().map(|(key, text)| (key.clone(), decode(text).into())).collect());
         if let Some(key) = data.0.keys().find(|key| !KEYS.iter().any(|(known, _)| known == key)) {
             return Err(ScheduleError::UnknownKey(key.clone()));
         }
@@ -154,7 +154,7 @@ impl BackupStatus {
         let data = ConfigMapData::new(object);
         let text = |key| data.text(key).unwrap_or_default().to_owned();
         BackupStatus {
-            resource_version: object["metadata"]["resourceVersion"].as_str().map(str::to_owned),
+            resource_version: read_resource_version(object),
             settings_version: text("settings-version"),
             last_attempt: data.time("last-attempt").unwrap_or_default(),
             last_success: data.time("last-success").unwrap_or_default(),
@@ -221,7 +221,7 @@ mod tests {
         ];
         let encode = |text| json!(base64::engine::general_purpose::STANDARD.encode(text));
         let data: Value = required.iter().chain(changes).map(|(key, value)| (*key, encode(*value))).collect();
-        BackupSchedule::parse(&json!({"data": data}), |key| key.starts_with("age1"))
+        BackupSchedule::parse(&serde_json::from_value(json!({"data": data})).unwrap(), |key| key.starts_with("age1"))
     }
 
     #[test]

@@ -15,7 +15,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use membership::Membership;
+use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
+
+use crate::api_objects::api_types;
+use crate::etcd::upkeep::MemberStatus;
 
 /// How long another machine may stay a learner before a waiting machine removes it. Copying a database of etcd's
 /// usual limit (2 GiB) over 100 Mbit/s takes far less.
@@ -26,19 +30,37 @@ pub const CLIENT_PORT: u16 = 2379;
 /// The port for other members.
 pub const PEER_PORT: u16 = 2380;
 
-/// A member, as etcd lists it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A member, as etcd lists it. Protobuf's JSON leaves out zero values.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Member {
     /// Its id. No later member gets the same one.
+    #[serde(rename = "ID", deserialize_with = "read_number")]
     pub id: u64,
     /// Its name; empty until it has started once.
+    #[serde(default)]
     pub name: String,
     /// URLs for other members.
+    #[serde(rename = "peerURLs", default)]
     pub peer_urls: Vec<String>,
     /// URLs for clients; empty until it has started once.
+    #[serde(rename = "clientURLs", default)]
     pub client_urls: Vec<String>,
     /// Whether it is a learner, which has no vote yet.
+    #[serde(rename = "isLearner", default)]
     pub is_learner: bool,
+}
+
+/// Reads a number of 64 bits, which is a text in Protobuf's JSON.
+fn read_number<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum MemberListError {
+    #[error("expected a list of members, found none")]
+    NoList,
+    #[error("expected a member, found {0}")]
+    NoMember(Value),
 }
 
 impl Member {
@@ -46,28 +68,13 @@ impl Member {
     ///
     /// # Errors
     /// The answer has another form.
-    pub fn parse_list(answer: &Value) -> Result<Vec<Member>, String> {
-        let members = answer.get("members").and_then(Value::as_array);
-        let members = members.ok_or("expected a list of members, found none")?;
-        members
-            .iter()
-            .map(|member| Self::parse(member).ok_or_else(|| format!("expected a member, found {member}")))
-            .collect()
-    }
-
-    /// Parses a member. Protobuf's JSON leaves out zero values.
-    fn parse(member: &Value) -> Option<Member> {
-        let urls = |field: &str| -> Vec<String> {
-            let urls = member.get(field).and_then(Value::as_array).into_iter().flatten();
-            urls.filter_map(Value::as_str).map(str::to_owned).collect()
-        };
-        Some(Member {
-            id: member.get("ID")?.as_str()?.parse().ok()?,
-            name: member.get("name").and_then(Value::as_str).unwrap_or_default().to_owned(),
-            peer_urls: urls("peerURLs"),
-            client_urls: urls("clientURLs"),
-            is_learner: member.get("isLearner").and_then(Value::as_bool).unwrap_or_default(),
-        })
+    pub fn parse_list(answer: &Value) -> Result<Vec<Member>, MemberListError> {
+        #[derive(Deserialize)]
+        struct MemberList {
+            members: Vec<Value>,
+        }
+        let members = MemberList::deserialize(answer).map_err(|_| MemberListError::NoList)?.members;
+        members.into_iter().map(|it| Member::deserialize(&it).map_err(|_| MemberListError::NoMember(it))).collect()
     }
 
     /// Whether it has ever run. Before that, it has no name.
@@ -107,12 +114,15 @@ pub fn remove_member(id: u64) -> EtcdRequest {
     ("/v3/cluster/member/remove", json!({"ID": id.to_string()}))
 }
 
-/// Reads the answer to `/members` on a member's port for peers. Returns the id of the member with this name, and the
-/// client URLs of the others.
-pub fn find_own_member(answer: &Value, name: &str) -> Option<(u64, Vec<String>)> {
-    let (own, others): (Vec<_>, Vec<_>) = answer.as_array()?.iter().partition(|member| member["name"] == name);
-    let urls = others.iter().filter_map(|member| member["clientURLs"][0].as_str().map(str::to_owned));
-    Some((own.first()?["id"].as_u64()?, urls.collect()))
+api_types! {
+    /// A member in the answer to `/members` on the port for peers, which is Go's JSON.
+    pub struct KnownMember { id: u64, name: String, #[serde(rename = "clientURLs")] client_urls: Vec<String> }
+}
+
+/// Returns the id of the member with this name, and the client URLs of the others.
+pub fn find_own_member(members: Vec<KnownMember>, name: &str) -> Option<(u64, Vec<String>)> {
+    let (own, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.name == name);
+    Some((own.first()?.id, others.iter().filter_map(|member| member.client_urls.first().cloned()).collect()))
 }
 
 /// Returns the request that tells etcd a member's new address, or none if `members` have it already.
@@ -128,8 +138,8 @@ pub fn read_status() -> EtcdRequest {
 
 /// Returns the request by which a member hands its leadership over, or none if its `status` names another leader.
 /// The successor is the voter before it by name: upgrades go by name, so that one has had its turn.
-pub fn plan_leadership_transfer(status: &Value, members: &[Member]) -> Option<EtcdRequest> {
-    let own: u64 = status["header"]["member_id"].as_str().filter(|id| status["leader"] == *id)?.parse().ok()?;
+pub fn plan_leadership_transfer(status: &MemberStatus, members: &[Member]) -> Option<EtcdRequest> {
+    let own = status.is_leader.then_some(status.id)?;
     let name = &members.iter().find(|member| member.id == own)?.name;
     let voters = members.iter().filter(|member| member.id != own && !member.is_learner);
     let successor = voters.max_by_key(|member| (member.name < *name, &member.name))?;
@@ -209,33 +219,33 @@ pub fn find_member_state(members: &[Member], id: u64) -> MemberState {
     }
 }
 
+/// Why a member must stay.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum QuorumError {
+    #[error("it is etcd's only voting member: without it there is no cluster")]
+    OnlyVoter,
+    #[error(
+        "of the {voters} remaining voting members, {quorum} must answer, but only {} did (no answer from {})",
+        voters - silent.len(), silent.join(", ")
+    )]
+    TooFewAnswers { voters: usize, quorum: usize, silent: Vec<String> },
+}
+
 /// Checks whether a member can be removed: the remaining members must still have a quorum.
 ///
 /// `healthy` are the ids of the members that answered just now.
-///
-/// # Errors
-/// Why it must stay.
-pub fn check_removal(members: &[Member], id: u64, healthy: &[u64]) -> Result<(), String> {
+pub fn check_removal(members: &[Member], id: u64, healthy: &[u64]) -> Result<(), QuorumError> {
     let Some(member) = members.iter().find(|member| member.id == id) else { return Ok(()) };
     if member.is_learner {
         return Ok(());
     }
     let rest: Vec<&Member> = members.iter().filter(|other| !other.is_learner && other.id != id).collect();
     if rest.is_empty() {
-        return Err("it is etcd's only voting member: without it there is no cluster".to_owned());
+        return Err(QuorumError::OnlyVoter);
     }
-    let quorum = rest.len() / 2 + 1;
-    let healthy_count = rest.iter().filter(|other| healthy.contains(&other.id)).count();
-    if healthy_count >= quorum {
-        return Ok(());
-    }
-    let unhealthy: Vec<String> =
-        rest.iter().filter(|other| !healthy.contains(&other.id)).map(|other| other.display_name()).collect();
-    Err(format!(
-        "of the {} remaining voting members, {quorum} must answer, but only {healthy_count} did (no answer from {})",
-        rest.len(),
-        unhealthy.join(", ")
-    ))
+    let (voters, quorum) = (rest.len(), rest.len() / 2 + 1);
+    let silent: Vec<_> = rest.iter().filter(|it| !healthy.contains(&it.id)).map(|it| it.display_name()).collect();
+    if voters - silent.len() >= quorum { Ok(()) } else { Err(QuorumError::TooFewAnswers { voters, quorum, silent }) }
 }
 
 /// Builds etcd's `--initial-cluster`: the name and URL of each started member and of this machine.

@@ -106,16 +106,18 @@ pub struct BackupVersions {
     pub components: BTreeMap<String, String>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("it is of {written}, and this image has {running}. Use an image of Kubernetes {}", written.format_minor())]
+pub struct NewerBackup {
+    written: ReleaseVersion,
+    running: ReleaseVersion,
+}
+
 impl BackupVersions {
     /// Checks that this release can read the backup's objects.
-    pub fn check_release(&self, running: ReleaseVersion) -> Result<(), String> {
-        let (written, minor) = (self.release, self.release.format_minor());
-        match (running.major, running.minor) < (written.major, written.minor) {
-            true => {
-                Err(format!("it is of {written}, and this image has {running}. Use an image of Kubernetes {minor}"))
-            }
-            false => Ok(()),
-        }
+    pub fn check_release(&self, running: ReleaseVersion) -> Result<(), NewerBackup> {
+        let is_newer = (running.major, running.minor) < (self.release.major, self.release.minor);
+        if is_newer { Err(NewerBackup { written: self.release, running }) } else { Ok(()) }
     }
 }
 

@@ -25,7 +25,9 @@ fn member_list_is_parsed_and_other_answers_are_errors() {
     let members = Member::parse_list(&answer).unwrap();
     assert_eq!(members, [Member { id: 10_501_334_649_042_878_790, ..founder() }, member(7, "", PEER_URL, true)]);
     assert_eq!((members[0].display_name(), members[1].display_name()), ("one".to_owned(), PEER_URL.to_owned()));
-    assert!(Member::parse_list(&json!({"members": [{"ID": 7}]})).unwrap_err().starts_with("expected a member"));
+    assert!(
+        Member::parse_list(&json!({"members": [{"ID": 7}]})).unwrap_err().to_string().starts_with("expected a member")
+    );
     assert!(Member::parse_list(&json!({"error": "x"})).is_err());
 }
 
@@ -94,7 +96,7 @@ fn removal_that_breaks_quorum_is_rejected() {
         (1..=3).map(|id| member(id, &format!("cp-{id}"), &format!("https://10.0.0.1{id}:2380"), false)).collect();
     assert_eq!(check_removal(&three, 3, &[1, 2]), Ok(()), "the failed one of three");
     assert_eq!(check_removal(&three, 3, &[1, 2, 3]), Ok(()));
-    let reason = check_removal(&three, 1, &[1, 2]).unwrap_err();
+    let reason = check_removal(&three, 1, &[1, 2]).unwrap_err().to_string();
     assert!(reason.contains("2 must answer, but only 1 did (no answer from cp-3)"), "{reason}");
     assert!(check_removal(&three[..1], 1, &[1]).is_err(), "the only one");
     assert_eq!(check_removal(&three[..2], 2, &[1]), Ok(()), "the failed one of two, once the other has a quorum again");
@@ -107,8 +109,9 @@ fn leader_hands_over_to_the_voter_before_it_by_name() {
     let members = [(2, "b", false), (1, "a", false), (4, "d", true), (3, "c", false)]
         .map(|(id, name, is_learner)| member(id, name, PEER_URL, is_learner));
     let find_successor = |own: &str, leader: &str, members: &[Member]| {
-        let status = json!({"header": {"member_id": own}, "leader": leader});
-        plan_leadership_transfer(&status, members).map(|(_, body)| body["targetID"].clone())
+        let status = json!({"header": {"member_id": own}, "leader": leader, "dbSize": "1", "dbSizeInUse": "1"});
+        plan_leadership_transfer(&MemberStatus::parse(&status).unwrap(), members)
+            .map(|(_, body)| body["targetID"].clone())
     };
     for (own, successor) in [("1", "3"), ("2", "1"), ("3", "2")] {
         assert_eq!(find_successor(own, own, &members), Some(json!(successor)));

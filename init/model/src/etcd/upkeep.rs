@@ -3,8 +3,10 @@
 //! A member that reaches its quota raises the alarm NOSPACE. From then on the whole cluster accepts only reads and
 //! deletions, until somebody lifts the alarm. Deleted data leaves the file only by a compaction and a defragmentation.
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::api_objects::api_types;
 use crate::etcd::EtcdRequest;
 use crate::preflight::format_size;
 use crate::settings::programs::MIN_QUOTA;
@@ -34,24 +36,36 @@ pub struct MemberStatus {
     pub is_corrupt: bool,
 }
 
+api_types! {
+    /// Protobuf's JSON has numbers of 64 bits as texts, and leaves out zero.
+    struct StatusResponse {
+        header: ResponseHeader,
+        leader: String,
+        db_size: String,
+        db_size_in_use: String,
+        db_size_quota: String,
+        errors: Vec<String>,
+    }
+
+    struct ResponseHeader { #[serde(rename = "member_id")] member_id: String, revision: String }
+}
+
 impl MemberStatus {
     /// Parses the answer to [`read_status`](crate::etcd::read_status).
     pub fn parse(status: &Value) -> Option<Self> {
-        let number = |value: &Value| value.as_str()?.parse::<u64>().ok();
+        let status = StatusResponse::deserialize(status).ok()?;
         // `memberID:7 alarm:NOSPACE `
         let list_alarms = |alarm: &str| -> Vec<u64> {
-            let errors = status["errors"].as_array().into_iter().flatten().filter_map(Value::as_str);
             let parse = |error: &str| error.trim().strip_suffix(alarm)?.strip_prefix("memberID:")?.trim().parse().ok();
-            errors.filter_map(parse).collect()
+            status.errors.iter().map(String::as_str).filter_map(parse).collect()
         };
-        let id = number(&status["header"]["member_id"])?;
         Some(MemberStatus {
-            id,
-            is_leader: number(&status["leader"]) == Some(id),
-            revision: number(&status["header"]["revision"]).unwrap_or_default(),
-            size: number(&status["dbSize"])?,
-            used: number(&status["dbSizeInUse"])?,
-            quota: number(&status["dbSizeQuota"]).unwrap_or(MIN_QUOTA),
+            id: status.header.member_id.parse().ok()?,
+            is_leader: status.leader == status.header.member_id,
+            revision: status.header.revision.parse().unwrap_or_default(),
+            size: status.db_size.parse().ok()?,
+            used: status.db_size_in_use.parse().ok()?,
+            quota: status.db_size_quota.parse().unwrap_or(MIN_QUOTA),
             full_members: list_alarms("alarm:NOSPACE"),
             is_corrupt: !list_alarms("alarm:CORRUPT").is_empty(),
         })

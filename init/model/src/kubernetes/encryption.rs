@@ -5,6 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
+use crate::certificates::CertificateError::{self, Unreadable};
+
 /// Length of a key in bytes: XSalsa20 and Poly1305 use 256 bits.
 pub const KEY_LENGTH: usize = 32;
 
@@ -37,20 +39,20 @@ resources:
 ///
 /// # Errors
 /// A description of the problem that does not contain the key.
-pub fn check_config(bytes: &[u8]) -> Result<(), String> {
+pub fn check_config(bytes: &[u8]) -> Result<(), CertificateError> {
     // The parser's message may quote the line that contains the key.
     let file: EncryptionConfiguration =
-        serde_saphyr::from_slice(bytes).map_err(|_| "not an EncryptionConfiguration".to_owned())?;
+        serde_saphyr::from_slice(bytes).map_err(|_| Unreadable("not an EncryptionConfiguration".to_owned()))?;
     if file.kind != "EncryptionConfiguration" {
-        return Err(format!("expected kind EncryptionConfiguration, found {:?}", file.kind));
+        return Err(Unreadable(format!("expected kind EncryptionConfiguration, found {:?}", file.kind)));
     }
     let mut keys =
         file.resources.iter().flat_map(|resource| &resource.providers).flat_map(ProviderConfiguration::keys).peekable();
     if keys.peek().is_none() {
-        return Err("it has no key".to_owned());
+        return Err(Unreadable("it has no key".to_owned()));
     }
     let is_valid = |key: &ProviderKey| STANDARD.decode(&key.secret).is_ok_and(|secret| secret.len() == KEY_LENGTH);
-    if keys.all(is_valid) { Ok(()) } else { Err("one of its keys is damaged".to_owned()) }
+    if keys.all(is_valid) { Ok(()) } else { Err(Unreadable("one of its keys is damaged".to_owned())) }
 }
 
 #[derive(Deserialize)]
@@ -109,7 +111,7 @@ mod tests {
     #[test]
     fn error_messages_do_not_contain_the_key() {
         let text = render_config(&[7; KEY_LENGTH]).replace("secret: ", "secret: !");
-        let error = check_config(text.as_bytes()).unwrap_err();
+        let error = check_config(text.as_bytes()).unwrap_err().to_string();
         assert!(!error.contains("BwcH"), "{error}");
     }
 }

@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
+use crate::certificates::CertificateError::{self, Unreadable};
 use crate::certificates::{CertificateAuthority, LeafCertificate};
 
 /// Name of the cluster in every kubeconfig, the same as kubeadm's.
@@ -121,17 +122,17 @@ pub fn extract_credentials(
     leaf: LeafCertificate,
     server: &str,
     ca: &[u8],
-) -> Result<(Vec<u8>, Zeroizing<Vec<u8>>), String> {
-    let kubeconfig = std::str::from_utf8(text).map_err(|error| error.to_string())?;
+) -> Result<(Vec<u8>, Zeroizing<Vec<u8>>), CertificateError> {
+    let kubeconfig = std::str::from_utf8(text).map_err(|error| Unreadable(error.to_string()))?;
     let decode_field = |label: &str| {
         let name = label.trim().trim_end_matches(':');
         let encoded = kubeconfig.lines().find_map(|line| line.strip_prefix(label));
-        let encoded = encoded.ok_or_else(|| format!("it has no {name}"))?;
-        STANDARD.decode(encoded).map(Zeroizing::new).map_err(|error| format!("{name}: {error}"))
+        let encoded = encoded.ok_or_else(|| Unreadable(format!("it has no {name}")))?;
+        STANDARD.decode(encoded).map(Zeroizing::new).map_err(|error| Unreadable(format!("{name}: {error}")))
     };
     let (certificate, key) = (decode_field(CERTIFICATE_FIELD)?, decode_field(KEY_FIELD)?);
     if render_with_embedded_credentials(leaf, server, ca, &certificate, &key).as_bytes() != text {
-        return Err("it differs from what it should be".to_owned());
+        return Err(Unreadable("it differs from what it should be".to_owned()));
     }
     Ok((certificate.to_vec(), key))
 }

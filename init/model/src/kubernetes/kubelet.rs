@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
-use crate::api_objects::Taint;
+use crate::api_objects::{Taint, api_types};
 use crate::certificates::profile::KUBELET_SERVING_FILES;
 use crate::kubernetes::static_pods::CIPHER_SUITES;
 use crate::kubernetes::{RenderContext, RenderedFile, customize_config, select_dns_address, yaml};
@@ -36,7 +36,11 @@ pub fn reserves_memory(config: &str) -> bool {
     if let Some(rest) = config.strip_prefix(RESERVE_COMMENT) {
         return rest.starts_with("true");
     }
-    serde_saphyr::from_str::<Value>(config).is_ok_and(|config| config["systemReserved"]["memory"] == RESERVED_MEMORY)
+    api_types! {
+        struct KubeletConfiguration { system_reserved: Resources }
+        struct Resources { memory: String }
+    }
+    serde_saphyr::from_str(config).is_ok_and(|it: KubeletConfiguration| it.system_reserved.memory == RESERVED_MEMORY)
 }
 
 /// Returns how many pods the kubelet admits.

@@ -20,6 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
 
+use crate::api_objects::ObjectReference;
 use crate::etcd::Membership;
 use crate::records::NodeIdentity;
 use crate::release::ReleaseVersion;
@@ -103,7 +104,7 @@ pub fn list_config_directories(context: &RenderContext<'_>) -> Vec<(String, u32)
 
 /// Lays the setting `feature-gates`, and then a program's own fields, over kubeboot's configuration of that program.
 fn customize_config(mut config: Value, settings: &Settings, fields: &Document) -> Value {
-    let fields = drop_owned_fields(config["kind"].as_str().unwrap_or_default(), fields);
+    let fields = drop_owned_fields(&ObjectReference::from_object(&config).kind, fields);
     if !settings.programs.feature_gates.is_empty() {
         merge_values(&mut config, &json!({"featureGates": settings.programs.feature_gates}));
     }

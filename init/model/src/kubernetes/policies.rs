@@ -77,35 +77,31 @@ fn build_audit_policy() -> Value {
 /// label `pod-security.kubernetes.io/enforce` exempts a namespace, and a role within a namespace does not allow
 /// setting it.
 fn build_admission_config(fields: &Document) -> Value {
-    let mut config = json!({
-        "apiVersion": "apiserver.config.k8s.io/v1",
-        "kind": "AdmissionConfiguration",
-        "plugins": [{
-            "name": "PodSecurity",
-            "configuration": {
-                "apiVersion": "pod-security.admission.config.k8s.io/v1",
-                "kind": "PodSecurityConfiguration",
-                "defaults": {
-                    "enforce": "baseline",
-                    "enforce-version": "latest",
-                    "audit": "baseline",
-                    "audit-version": "latest",
-                    "warn": "baseline",
-                    "warn-version": "latest",
-                },
-                "exemptions": {"usernames": [], "runtimeClasses": [], "namespaces": []},
-            },
-        }],
+    let mut pod_security = json!({
+        "apiVersion": "pod-security.admission.config.k8s.io/v1",
+        "kind": "PodSecurityConfiguration",
+        "defaults": {
+            "enforce": "baseline",
+            "enforce-version": "latest",
+            "audit": "baseline",
+            "audit-version": "latest",
+            "warn": "baseline",
+            "warn-version": "latest",
+        },
+        "exemptions": {"usernames": [], "runtimeClasses": [], "namespaces": []},
     });
-    let pod_security = &mut config["plugins"][0]["configuration"];
-    merge_values(pod_security, &fields.clone().into());
+    merge_values(&mut pod_security, &fields.clone().into());
     // The API server refuses a name that occurs twice.
     if let Some(Value::Array(exempt)) = pod_security.pointer_mut("/exemptions/namespaces")
         && !exempt.contains(&json!("kube-system"))
     {
         exempt.push(json!("kube-system"));
     }
-    config
+    json!({
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "AdmissionConfiguration",
+        "plugins": [{"name": "PodSecurity", "configuration": pod_security}],
+    })
 }
 
 /// Returns the AuthenticationConfiguration. It allows only health checks without credentials (KEP-4633).

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_records::NodeRecord;
 use crate::console_text::ErrorReport;
+use crate::etcd::QuorumError;
 use crate::token::NodeRole;
 
 /// What is known about a node before its removal.
@@ -28,7 +29,7 @@ pub struct RemovalFacts {
     /// The id of its etcd member, if it has one.
     pub etcd_member: Option<u64>,
     /// Whether etcd keeps its quorum without this member; otherwise the reason.
-    pub remaining_quorum: Result<(), String>,
+    pub remaining_quorum: Result<(), QuorumError>,
 }
 
 /// One step of a removal.

@@ -76,11 +76,7 @@ fn rejected_removals_name_reason_and_fix() {
     let rejected = [
         RemovalFacts { node_ready: None, record: None, ..worker_facts() },
         RemovalFacts { is_this_machine: true, ..worker_facts() },
-        RemovalFacts {
-            etcd_member: Some(7),
-            remaining_quorum: Err("it is etcd's only voting member".into()),
-            ..worker_facts()
-        },
+        RemovalFacts { etcd_member: Some(7), remaining_quorum: Err(QuorumError::OnlyVoter), ..worker_facts() },
     ];
     let texts: Vec<String> = rejected
         .iter()

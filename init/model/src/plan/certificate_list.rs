@@ -66,8 +66,7 @@ fn read_leaf(
     }
     let ca = file_checks::read_contents(observed, leaf.spec(&spec.subject()).authority.certificate_path())?;
     let server = kubernetes::format_api_server_url(spec.node.address);
-    let (certificate, _) =
-        kubeconfig::extract_credentials(contents, leaf, &server, ca).map_err(CertificateError::Unreadable)?;
+    let (certificate, _) = kubeconfig::extract_credentials(contents, leaf, &server, ca)?;
     verification::parse_certificate(&certificate)
 }
 

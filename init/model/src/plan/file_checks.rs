@@ -45,7 +45,7 @@ pub fn check_leaf(
         CertificateFiles::Kubeconfig { path } => {
             let text = read_contents(observed, path)?;
             let ca = observed.contents(spec.authority.certificate_path()).unwrap_or_default();
-            kubeconfig::extract_credentials(text, leaf, server, ca).map_err(CertificateError::Unreadable)?
+            kubeconfig::extract_credentials(text, leaf, server, ca)?
         }
     };
     let parsed = verification::parse_certificate(&certificate)?;
@@ -88,7 +88,7 @@ pub fn check_service_account_public_key(
 }
 
 pub fn check_encryption_config(observed: &ObservedFiles) -> Result<(), CertificateError> {
-    encryption::check_config(read_contents(observed, paths::ENCRYPTION_CONFIG)?).map_err(CertificateError::Unreadable)
+    encryption::check_config(read_contents(observed, paths::ENCRYPTION_CONFIG)?)
 }
 
 /// Returns the public half of the Ed25519 key in the file at `path`.

@@ -4,18 +4,19 @@ use serde_json::json;
 use toml_edit::{DocumentMut, Item};
 
 use crate::kubernetes::addons::{AddOnDefinition, Switch};
+use crate::newer_data::ReadError::{self, Damaged};
 use crate::revision::Revision;
 use crate::settings::addons::{API_ADDRESS_KEY, NO_ADDRESS, POOL_KEY, SELECTION_KEYS, Selection};
 
 impl Selection {
     /// Lays a revision over the values. Only its part for all nodes can have these keys.
-    pub fn revise(&self, revision: Option<&Revision>) -> Result<Self, String> {
+    pub fn revise(&self, revision: Option<&Revision>) -> Result<Self, ReadError> {
         let mut all = json!(self);
         let values = revision.and_then(|revision| revision.parts.first()).into_iter().flat_map(|part| &part.values);
         for (key, value) in values.filter(|(key, _)| SELECTION_KEYS.contains(&key.as_str())) {
             all[key] = if value.is_null() { json!(Selection::default())[key].take() } else { value.clone() };
         }
-        serde_json::from_value(all).map_err(|error| format!("the cluster's settings can't be read: {error}"))
+        serde_json::from_value(all).map_err(|error| Damaged(format!("the cluster's settings can't be read: {error}")))
     }
 
     /// Returns the text of the cluster's settings with these add-ons on or off, and all else as it was. `values` are
@@ -25,7 +26,7 @@ impl Selection {
         text: &str,
         addon: &AddOnDefinition,
         values: Option<&[String]>,
-    ) -> Result<String, String> {
+    ) -> Result<String, ReadError> {
         let (key, value): (_, toml_edit::Value) = match addon.switch {
             Switch::Listed => {
                 let others = self.addons.iter().map(String::as_str).filter(|name| *name != addon.name);
@@ -35,14 +36,17 @@ impl Selection {
             Switch::ApiAddress => (API_ADDRESS_KEY, values.map_or(NO_ADDRESS.to_owned(), |it| it.join(",")).into()),
         };
         let mut document: DocumentMut =
-            text.parse().map_err(|error: toml_edit::TomlError| error.message().to_owned())?;
+            text.parse().map_err(|error: toml_edit::TomlError| Damaged(error.message().to_owned()))?;
         // A key may stand in quotes, dots and all.
         let place = match key.split_once('.').filter(|_| !document.contains_key(key)) {
             Some((group, name)) => {
                 let mut table = toml_edit::Table::new();
                 table.set_dotted(true);
                 let group = document.entry(group).or_insert(table.into()).as_table_like_mut();
-                group.ok_or_else(|| format!("the group of {key} is no table"))?.entry(name).or_insert(Item::None)
+                group
+                    .ok_or_else(|| Damaged(format!("the group of {key} is no table")))?
+                    .entry(name)
+                    .or_insert(Item::None)
             }
             None => &mut document[key],
         };

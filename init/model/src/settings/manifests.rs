@@ -1,15 +1,34 @@
 //! Users' own manifests: YAML or JSON texts with Kubernetes objects.
 
+use serde::Deserialize;
 use serde_json::Value;
 
+use crate::api_objects::{ManifestMeta, Object, ObjectReference};
 use crate::settings::is_dns_name;
 
 /// The longest text of `kubeboot addon apply`, in bytes.
 pub const MAX_TEXT_LENGTH: usize = 16 << 20;
 
-/// Parses all documents, and the items of lists. The error completes "found …", and repeats no text, which may be a
-/// Secret.
-pub fn parse_objects(text: &str) -> Result<Vec<Value>, String> {
+/// Completes "found …". It repeats no text, which may be a Secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ManifestError {
+    #[error("invalid YAML at line {0}")]
+    InvalidYaml(u64),
+    #[error("no complete object as document {0}")]
+    IncompleteObject(usize),
+    #[error("no object")]
+    Empty,
+}
+
+/// A document such as `kubectl get -o yaml` prints.
+#[derive(Deserialize)]
+struct ListDocument {
+    kind: String,
+    items: Vec<Value>,
+}
+
+/// Parses all documents, and the items of lists.
+pub fn parse_objects(text: &str) -> Result<Vec<Value>, ManifestError> {
     // kubectl takes the last of two equal keys, which charts do produce. It also reads 0644 as an octal number.
     let options = serde_saphyr::options! {
         duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
@@ -17,15 +36,15 @@ pub fn parse_objects(text: &str) -> Result<Vec<Value>, String> {
         budget: serde_saphyr::budget! { max_nodes: MAX_TEXT_LENGTH / 4, max_events: MAX_TEXT_LENGTH, max_documents: 1 << 14 },
     };
     let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text.trim_start_matches('\u{feff}'), options)
-        .map_err(|error| format!("invalid YAML at line {}", error.location().map_or(1, |it| it.line())))?;
+        .map_err(|error| ManifestError::InvalidYaml(error.location().map_or(1, |it| it.line())))?;
     let mut objects = Vec::new();
-    for (index, mut document) in documents.into_iter().enumerate().filter(|(_, document)| !document.is_null()) {
-        let is_list =
-            document["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) && document["items"].is_array();
-        let items = if is_list { document["items"].as_array_mut().map(std::mem::take) } else { None };
-        let items = items.unwrap_or_else(|| vec![document]);
+    for (index, document) in documents.into_iter().enumerate().filter(|(_, document)| !document.is_null()) {
+        let list = ListDocument::deserialize(&document)
+            .ok()
+            .filter(|list| document.is_object() && list.kind.ends_with("List"));
+        let items = list.map_or_else(|| vec![document], |list| list.items);
         if !items.iter().all(is_object) {
-            return Err(format!("no complete object as document {}", index + 1));
+            return Err(ManifestError::IncompleteObject(index + 1));
         }
         objects.extend(items);
     }
@@ -40,20 +59,21 @@ pub fn parse_json_objects(bytes: &[u8]) -> Result<Vec<Value>, &'static str> {
 
 /// These fields become the path of a request.
 fn is_object(object: &Value) -> bool {
-    let is_segment = |value: &Value| {
-        value.as_str().is_some_and(|it| !["", ".", ".."].contains(&it) && !it.contains(['/', '?', '#', '%']))
-    };
-    let (metadata, version) = (&object["metadata"], object["apiVersion"].as_str().unwrap_or_default());
-    version.splitn(2, '/').all(is_dns_name)
-        && is_segment(&object["kind"])
-        && is_segment(&metadata["name"])
-        && (metadata["namespace"].is_null() || metadata["namespace"] == "" || is_segment(&metadata["namespace"]))
-        && (metadata["labels"].is_null() || metadata["labels"].is_object())
+    let is_segment = |text: &str| !["", ".", ".."].contains(&text) && !text.contains(['/', '?', '#', '%']);
+    // serde would read a struct from a list of its fields too.
+    object["metadata"].is_object()
+        && Object::<ManifestMeta>::deserialize(object).is_ok_and(|Object { api_version, kind, metadata }| {
+            api_version.splitn(2, '/').all(is_dns_name)
+                && is_segment(&kind)
+                && is_segment(&metadata.name)
+                && (metadata.namespace.is_empty() || is_segment(&metadata.namespace))
+        })
 }
 
 /// Puts first what other objects need. All else keeps its order.
 pub fn sort_for_applying(objects: &mut [Value]) {
-    objects.sort_by_key(|object| object["kind"] != "Namespace" && object["kind"] != "CustomResourceDefinition");
+    let is_needed = |kind: &str| matches!(kind, "Namespace" | "CustomResourceDefinition");
+    objects.sort_by_cached_key(|object| !is_needed(&ObjectReference::from_object(object).kind));
 }
 
 #[cfg(test)]
@@ -73,10 +93,15 @@ mod tests {
 
     #[test]
     fn incomplete_objects_are_refused_without_their_text() {
-        for metadata in ["{}", "{name: a/b}", "{name: a, labels: secret}", "{name: a, namespace: ..}", "secret"] {
+        for metadata in ["{}", "{name: a/b}", "{name: a, labels: secret}", "{name: a, namespace: ..}", "secret", "[a]"]
+        {
             let error = parse_objects(&format!("{{apiVersion: v1, kind: Secret, metadata: {metadata}}}")).unwrap_err();
-            assert_eq!(error, "no complete object as document 1");
+            assert_eq!(error.to_string(), "no complete object as document 1");
         }
+        assert!(parse_objects("[v1, Pod, {name: a}]").is_err() && parse_objects("[List, []]").is_err());
+        assert!(
+            parse_objects("{apiVersion: v1, kind: Pod, metadata: {name: a, namespace: null, labels: {a: 1}}}").is_ok()
+        );
         assert!(parse_objects("secret").is_err() && parse_objects("a: [").is_err());
     }
 }

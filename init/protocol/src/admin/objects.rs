@@ -101,7 +101,7 @@ impl AdminObject {
         }
         let key_line = AdminKeyLine::parse(data.text("key")?).map_err(|_| data.field_error("key"))?;
         if data.object_name() != format_admin_object_name(&key_line.key) {
-            return Err(data.field_error("key").into());
+            return Err(data.field_error("key"));
         }
         let listed = match data.text("state")? {
             "listed" => true,
@@ -232,7 +232,7 @@ impl UserObject {
         let data = ConfigMapData::new(object);
         let name = data.text("name")?.to_owned();
         if data.object_name() != format_user_object_name(&name) {
-            return Err(data.field_error("name").into());
+            return Err(data.field_error("name"));
         }
         let revoked = match data.text("state")? {
             "bound" => false,

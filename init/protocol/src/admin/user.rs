@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use model::api_objects::omit_nulls;
 use model::certificates::{CertificateAuthority, CertificateSpec, ExtendedKeyUsage, UnixSeconds};
 use model::cluster_records::objects::{KIND_LABEL, NAMESPACE, format_time};
 use model::facts::find_rfc1123_problem;
@@ -118,14 +119,9 @@ impl UserSpec {
 
     /// Builds the RoleBinding or ClusterRoleBinding that grants the user its role.
     pub fn role_binding(&self) -> Value {
-        let mut metadata = json!({"name": format_binding_name(&self.name), "labels": {KIND_LABEL: USER_KIND}});
-        let kind = match &self.namespace {
-            None => "ClusterRoleBinding",
-            Some(namespace) => {
-                metadata["namespace"] = json!(namespace);
-                "RoleBinding"
-            }
-        };
+        let (name, labels) = (format_binding_name(&self.name), json!({KIND_LABEL: USER_KIND}));
+        let metadata = omit_nulls(json!({"name": name, "namespace": self.namespace, "labels": labels}));
+        let kind = if self.namespace.is_some() { "RoleBinding" } else { "ClusterRoleBinding" };
         json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": kind,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::api_objects::{ConfigMap, Object};
 use model::certificates::UnixSeconds;
 use model::etcd::backup_schedule::{BackupSchedule, BackupStatus, SECRET_PATH, STATUS_PATH};
 use model::paths;
@@ -28,9 +29,9 @@ pub fn back_up_if_due(
 ) -> Result<(), HostError> {
     let (api, now) = (client.api(), clock::unix_seconds());
     pause_after_restore(root, &api)?;
-    let Some(secret) = api.get_optional(SECRET_PATH)? else { return Ok(()) };
+    let Some(secret) = api.read_optional::<ConfigMap>(SECRET_PATH)? else { return Ok(()) };
     let schedule = BackupSchedule::parse(&secret, is_recipient).map_err(HostError::unexpected)?;
-    let (status, version) = (read_status(&api)?, secret["metadata"]["resourceVersion"].as_str().unwrap_or_default());
+    let (status, version) = (read_status(&api)?, &secret.metadata.resource_version);
     if !status.is_due(&schedule, version, now) {
         return Ok(());
     }
@@ -57,8 +58,8 @@ fn pause_after_restore(root: &SystemRoot, api: &ApiClient) -> Result<(), HostErr
     if !files::exists(&marker) {
         return Ok(());
     }
-    if let Some(secret) = api.get_optional(SECRET_PATH)? {
-        let settings_version = secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+    if let Some(secret) = api.read_optional::<Object>(SECRET_PATH)? {
+        let settings_version = secret.metadata.resource_version;
         write_status(api, &BackupStatus { settings_version, is_paused: true, ..read_status(api)? })?
             .ok_or_else(|| HostError::unexpected("backup-status has changed meanwhile"))?;
     }
@@ -101,7 +102,7 @@ fn write_status(api: &ApiClient, status: &BackupStatus) -> Result<Option<BackupS
 /// Returns none if no backups are scheduled, or if that can't be found out.
 pub fn check_backups(root: &SystemRoot, this_node: &ThisNode, now: UnixSeconds) -> Option<Result<String, String>> {
     let api = this_node.api_client(root).ok()?;
-    Some(match BackupSchedule::parse(&api.get_optional(SECRET_PATH).ok()??, is_recipient) {
+    Some(match BackupSchedule::parse(&api.read_optional(SECRET_PATH).ok()??, is_recipient) {
         Ok(schedule) => read_status(&api).ok()?.check(&schedule, now),
         Err(error) => Err(format!("{error}. Fix: correct that Secret")),
     })

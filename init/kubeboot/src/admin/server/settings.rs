@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use model::api_objects::ConfigMap;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::order::WaitReason;
 use model::cluster_upgrade::report::ClusterNode;
@@ -61,8 +62,9 @@ pub(super) fn handle_action(
         let cluster = Cluster { api: &api, this_node, admin: &caller.name };
         match action {
             SettingsAction::Get => {
-                let config_map = api.get_optional(settings::PATH).map_err(HostError::from)?.unwrap_or_default();
-                Ok(json!({"text": config_map["data"][settings::TEXT_KEY].as_str().unwrap_or_default()}))
+                let mut config_map: ConfigMap =
+                    api.read_optional(settings::PATH).map_err(HostError::from)?.unwrap_or_default();
+                Ok(json!({"text": config_map.data.remove(settings::TEXT_KEY).unwrap_or_default()}))
             }
             SettingsAction::Status => cluster.show_status(),
             SettingsAction::Diff { .. } => {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use model::exit::Exit;
 use model::kubernetes::addons::inventory::AppliedObjects;
-use model::settings::manifests::{MAX_TEXT_LENGTH, parse_objects};
+use model::settings::manifests::{MAX_TEXT_LENGTH, ManifestError, parse_objects};
 use protocol::admin::AdminRequest;
 use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::Value;
@@ -40,7 +40,7 @@ fn read_objects(file: &str) -> Result<Vec<Value>, CommandError> {
     let text = sources::read_text_up_to(file, MAX_TEXT_LENGTH)
         .map_err(|error| build_error(Exit::BadInput, SUMMARY, error, "name a readable file."))?;
     // A program that fails in a pipe leaves an empty text, which must not purge everything.
-    let objects = parse_objects(&text).and_then(|it| if it.is_empty() { Err("no object".to_owned()) } else { Ok(it) });
+    let objects = parse_objects(&text).and_then(|it| if it.is_empty() { Err(ManifestError::Empty) } else { Ok(it) });
     objects.map_err(|found| {
         let reason = format!("{file}: found {found}, expected objects with apiVersion, kind and metadata.name");
         build_error(Exit::BadInput, SUMMARY, reason, "correct the file.")

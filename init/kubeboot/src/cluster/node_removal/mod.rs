@@ -12,7 +12,7 @@ use draining::{ApiNodePods, drain_node};
 use model::api_objects::{NODES_PATH, format_node_path};
 use model::certificates::profile;
 use model::cluster_records::NodeRecord;
-use model::etcd::{Member, check_removal};
+use model::etcd::{Member, QuorumError, check_removal};
 use model::facts::find_rfc1123_problem;
 use model::kubernetes::addons::removed_nodes;
 use model::node_removal::{RemovalFacts, RemovalStep};
@@ -231,7 +231,7 @@ fn ignore_not_found(result: Result<(), ApiError>) -> Result<(), ApiError> {
 }
 
 /// The id of the node's etcd member, if it has one, and whether the other members keep a quorum without it.
-type EtcdRemovalCheck = (Option<u64>, Result<(), String>);
+type EtcdRemovalCheck = (Option<u64>, Result<(), QuorumError>);
 
 /// Finds the node's etcd member and checks whether the others keep a quorum without it, by querying each of them.
 /// A member that has not started yet has no name and is recognized by its address.

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
+use model::api_objects::{Pod, api_types};
 use model::health::HealthCheckResult;
 use model::kubernetes::API_PORT;
 use model::kubernetes::kubeconfig::KUBELET_PATH;
@@ -97,9 +98,10 @@ fn check_module(root: &SystemRoot, name: &str) -> Result<Result<String, String>,
 fn check_kubelet(root: &SystemRoot, this_node: &ThisNode) -> Result<Result<String, String>, HostError> {
     let authority = std::fs::read(root.path(paths::PKI).join("kubelet-serving-ca.crt"))?;
     let address = SocketAddr::new(this_node.node.address, KUBELET_PORT);
-    let reported = ApiClient::for_kubelet(&root.path(KUBELET_PATH), address, &authority)?.get("/configz")?;
+    api_types! { struct Configz { kubeletconfig: Value } }
+    let reported: Configz = ApiClient::for_kubelet(&root.path(KUBELET_PATH), address, &authority)?.read("/configz")?;
     let wanted = list_reported_fields(&this_node.settings);
-    let difference = find_ineffective_field("the kubelet's config", &wanted, &reported["kubeletconfig"]);
+    let difference = find_ineffective_field("the kubelet's config", &wanted, &reported.kubeletconfig);
     Ok(difference.map_or(Ok("the kubelet reports every field".to_owned()), Err))
 }
 
@@ -122,9 +124,9 @@ fn check_api_certificate(root: &SystemRoot, this_node: &ThisNode) -> Result<Resu
 /// Checks that a program has started since `before`, and that a static pod has the flags of its manifest.
 pub fn check_restart(root: &SystemRoot, program: &str, [before, now]: [&[ReleaseProcess]; 2]) -> HealthCheckResult {
     let manifest = std::fs::read_to_string(root.path(paths::MANIFESTS).join(format!("{program}.yaml"))).ok();
-    let manifest = manifest.and_then(|text| serde_saphyr::from_str::<Value>(&text).ok()).unwrap_or_default();
-    let command = manifest["spec"]["containers"][0]["command"].as_array().into_iter().flatten();
-    let command: String = command.filter_map(Value::as_str).map(|word| word.replace("$$", "$") + "\0").collect();
+    let pod: Pod = manifest.and_then(|text| serde_saphyr::from_str(&text).ok()).unwrap_or_default();
+    let command = pod.spec.containers.iter().take(1).flat_map(|container| &container.command);
+    let command: String = command.map(|word| word.replace("$$", "$") + "\0").collect();
     let is_new = |process: &ReleaseProcess| {
         let found = || std::fs::read_to_string(root.path(format!("/proc/{}/cmdline", process.pid))).unwrap_or_default();
         !before.contains(process) && (command.is_empty() || found() == command)

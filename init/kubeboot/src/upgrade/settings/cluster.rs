@@ -4,8 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use model::api_objects::ObjectReference;
-use model::api_objects::{Object, format_node_path};
+use model::api_objects::{ConfigMap, Object, ObjectReference, format_node_path};
 use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
@@ -57,7 +56,7 @@ pub fn build_revision(api: &ApiClient, state: &UpgradeState, text: &str) -> Resu
 /// cluster that has had settings. A node may still have some after a restore: `has_overlay` says so for this one.
 pub fn adopt_text(api: &ApiClient, known: &UpgradeObject, has_overlay: bool) -> Result<(), HostError> {
     let decide = |object: &UpgradeObject| -> Result<UpgradeState, HostError> {
-        let (config_map, mut state) = (api.get_optional(settings::PATH)?, object.state.clone());
+        let (config_map, mut state) = (api.read_optional::<ConfigMap>(settings::PATH)?, object.state.clone());
         if config_map.is_none() && state.settings.is_none() && !has_overlay {
             state.settings_problem = None;
             return Ok(state);
@@ -67,8 +66,8 @@ pub fn adopt_text(api: &ApiClient, known: &UpgradeObject, has_overlay: bool) -> 
         match settings::read_text(&config_map).map(|text| build_revision(api, &state, text)) {
             Ok(Ok(revision)) => state.adopt_revision(revision, None, options, clock::unix_seconds()),
             Ok(Err(RevisionError::Api(error))) => return Err(error.into()),
-            Ok(Err(error)) => state.refuse_settings(&config_map["data"], &error.to_string()),
-            Err(reason) => state.refuse_settings(&config_map["data"], &reason),
+            Ok(Err(error)) => state.refuse_settings(&config_map.data, &error.to_string()),
+            Err(error) => state.refuse_settings(&config_map.data, &error.to_string()),
         }
         Ok(state)
     };
@@ -87,12 +86,10 @@ pub fn adopt_text(api: &ApiClient, known: &UpgradeObject, has_overlay: bool) -> 
 
 /// Replaces the data of the ConfigMap, and keeps what other tools have noted on it.
 pub fn write_text(api: &ApiClient, text: &str) -> Result<(), ApiError> {
-    let mut config_map = settings::build_config_map(text);
-    let Some(existing) = api.get_optional(settings::PATH)? else {
-        return api.post(CONFIG_MAPS_PATH, &config_map).map(drop);
-    };
-    config_map["metadata"] = existing["metadata"].clone();
-    api.put(settings::PATH, &config_map).map(drop)
+    match api.read_optional::<Object<Value>>(settings::PATH)? {
+        Some(existing) => api.put(settings::PATH, &settings::build_config_map(text, Some(existing.metadata))).map(drop),
+        None => api.post(CONFIG_MAPS_PATH, &settings::build_config_map(text, None)).map(drop),
+    }
 }
 
 /// Applies the objects of [`access::build_objects`], and deletes those of other Secrets.

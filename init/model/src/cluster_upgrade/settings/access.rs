@@ -11,7 +11,11 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 /// The label of the Role and the RoleBinding of each Secret.
 pub const SECRET_LABEL: &str = "kubeboot.local/registry-credentials";
 
-fn build_role(kind: &str, metadata: &Value, rule: &Value, subjects: &[(&str, String)]) -> [Value; 2] {
+fn build_role(kind: &str, name: &str, rule: &Value, subjects: &[(&str, String)]) -> [Value; 2] {
+    let metadata = match kind {
+        "Role" => json!({"name": name, "namespace": NAMESPACE, "labels": {SECRET_LABEL: ""}}),
+        _ => json!({"name": name}),
+    };
     let subjects: Vec<_> =
         subjects.iter().map(|(kind, name)| json!({"apiGroup": GROUP, "kind": kind, "name": name})).collect();
     let version = format!("{GROUP}/v1");
@@ -19,7 +23,7 @@ fn build_role(kind: &str, metadata: &Value, rule: &Value, subjects: &[(&str, Str
         "apiVersion": version,
         "kind": format!("{kind}Binding"),
         "metadata": metadata,
-        "roleRef": {"apiGroup": GROUP, "kind": kind, "name": metadata["name"]},
+        "roleRef": {"apiGroup": GROUP, "kind": kind, "name": name},
         "subjects": subjects,
     });
     [json!({"apiVersion": version, "kind": kind, "metadata": metadata, "rules": [rule]}), binding]
@@ -31,8 +35,7 @@ pub fn build_objects(state: &UpgradeState) -> Vec<Value> {
     let Some(rollout) = &state.settings else { return Vec::new() };
     let all_nodes = || ("Group", "system:nodes".to_owned());
     let rule = json!({"apiGroups": [""], "resources": ["nodes/configz"], "verbs": ["get"]});
-    let mut objects =
-        Vec::from(build_role("ClusterRole", &json!({"name": "kubeboot:settings"}), &rule, &[all_nodes()]));
+    let mut objects = Vec::from(build_role("ClusterRole", "kubeboot:settings", &rule, &[all_nodes()]));
     let mut readers: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
     for (index, part) in rollout.revision.parts.iter().enumerate() {
         let Some(secret) = part.find_secret() else { continue };
@@ -46,10 +49,8 @@ pub fn build_objects(state: &UpgradeState) -> Vec<Value> {
         }
     }
     for (secret, subjects) in readers {
-        let metadata =
-            json!({"name": format!("kubeboot:secret:{secret}"), "namespace": NAMESPACE, "labels": {SECRET_LABEL: ""}});
         let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [secret], "verbs": ["get"]});
-        objects.extend(build_role("Role", &metadata, &rule, &Vec::from_iter(subjects)));
+        objects.extend(build_role("Role", &format!("kubeboot:secret:{secret}"), &rule, &Vec::from_iter(subjects)));
     }
     objects
 }

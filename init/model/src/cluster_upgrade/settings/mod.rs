@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::api_objects::ConfigMap;
 use crate::certificates::UnixSeconds;
 use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::order::NodeStep;
@@ -88,19 +89,20 @@ impl SettingsReport {
 /// The admin who asks for a revision by a command, and the options of its trials.
 pub type Requester<'a> = (&'a str, UpgradeOptions);
 
-/// Reads the text of the ConfigMap. The error says what else the object has.
-pub fn read_text(config_map: &Value) -> Result<&str, String> {
-    let keys = ["data", "binaryData"].into_iter().filter_map(|field| config_map[field].as_object()).flatten();
-    match keys.filter(|(key, _)| *key != TEXT_KEY || config_map["data"].get(key).is_none()).map(|it| it.0).next() {
-        Some(other) => {
-            Err(format!("the ConfigMap has the key {other}, expected only {TEXT_KEY}, with a text in UTF-8"))
-        }
-        None => Ok(config_map["data"][TEXT_KEY].as_str().unwrap_or_default()),
+#[derive(Debug, thiserror::Error)]
+#[error("the ConfigMap has the key {0}, expected only {TEXT_KEY}, with a text in UTF-8")]
+pub struct UnexpectedKey(String);
+
+pub fn read_text(config_map: &ConfigMap) -> Result<&str, UnexpectedKey> {
+    match config_map.data.keys().filter(|key| *key != TEXT_KEY).chain(config_map.binary_data.keys()).next() {
+        Some(other) => Err(UnexpectedKey(other.clone())),
+        None => Ok(config_map.data.get(TEXT_KEY).map_or("", String::as_str)),
     }
 }
 
-pub fn build_config_map(text: &str) -> Value {
-    let metadata = json!({"name": "settings", "namespace": NAMESPACE});
+/// `metadata` is that of the ConfigMap that this one replaces.
+pub fn build_config_map(text: &str, metadata: Option<Value>) -> Value {
+    let metadata = metadata.unwrap_or_else(|| json!({"name": "settings", "namespace": NAMESPACE}));
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {TEXT_KEY: text}})
 }
 
@@ -155,7 +157,9 @@ impl UpgradeState {
     }
 
     /// Notes why the ConfigMap's `data` can't be rolled out.
-    pub fn refuse_settings(&mut self, data: &Value, reason: &str) {
+    pub fn refuse_settings(&mut self, data: &BTreeMap<String, String>, reason: &str) {
+        // All releases must compute one digest, and the API server leaves out empty data.
+        let data = json!(Some(data).filter(|data| !data.is_empty()));
         let digest = Digest(Sha256::digest(data.to_string()).into());
         if self.settings_problem.as_ref().is_none_or(|problem| problem.digest != digest) {
             self.settings_problem = Some(SettingsProblem { digest, reason: limit_text(reason) });

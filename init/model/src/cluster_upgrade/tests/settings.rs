@@ -129,7 +129,7 @@ fn no_node_begins_beside_an_old_release_an_invalid_text_a_pause_or_a_closed_wind
     cluster.report(5).settings = support;
     cluster.object.data.insert("windows".into(), "Sat 02:00-04:00".into());
     check_wait(&mut cluster, "no maintenance window");
-    cluster.object.state.refuse_settings(&json!("a"), "a misspelt field");
+    cluster.object.state.refuse_settings(&[("a".into(), "b".into())].into(), "a misspelt field");
     check_wait(&mut cluster, "is invalid: a misspelt field");
     cluster.apply(MAX_PODS);
     cluster.command(UpgradeCommand::Pause).unwrap();

@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{READ, Workload, build_field_variable, build_rule};
+use crate::kubernetes::addons::workload::{READ, VolumeSource, Workload, build_field_variable, build_rule};
 use crate::settings::Settings;
 use crate::settings::addons::AddressRange;
 
@@ -50,13 +50,11 @@ fn list_common_rules() -> (Vec<Value>, Vec<Value>) {
     (in_cluster, vec![build_rule(GROUP, ALL, READ), build_rule("", &["configmaps", "pods", "secrets"], READ)])
 }
 
-fn build_container_fields(probe_host: Option<&str>) -> Value {
-    let request = json!({"host": probe_host.unwrap_or_default(), "path": "/readyz", "port": HEALTH_PORT});
+fn build_pod(workload: &Workload, volumes: &[(&str, VolumeSource)], probe_host: &str) -> Value {
+    let request = json!({"host": probe_host, "path": "/readyz", "port": HEALTH_PORT});
     let variables = [("METALLB_POD_NAME", "metadata.name"), ("POD_IP", "status.podIP")];
-    json!({
-        "env": variables.map(|(name, path)| build_field_variable(name, path)),
-        "readinessProbe": {"httpGet": request, "periodSeconds": 5, "timeoutSeconds": 5},
-    })
+    let fields = json!({"readinessProbe": {"httpGet": request, "periodSeconds": 5, "timeoutSeconds": 5}});
+    workload.build_pod(volumes, &variables.map(|(name, path)| build_field_variable(name, path)), &fields)
 }
 
 fn build_controller() -> Vec<Value> {
@@ -75,10 +73,9 @@ fn build_controller() -> Vec<Value> {
         build_rule("apps", &["deployments"], &["get"]),
         build_rule(GROUP, &["ipaddresspools/status"], &["update"]),
     ]);
-    let pod = workload.build_pod(&[], &build_container_fields(None));
-    let mut deployment = workload.build_deployment(pod);
     // Two controllers could give one address to two Services.
-    deployment["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+    let spec = json!({"strategy": {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}});
+    let deployment = workload.build_deployment(build_pod(&workload, &[], ""), spec);
     [workload.build_account(&in_cluster, &in_namespace), vec![deployment]].concat()
 }
 
@@ -101,14 +98,12 @@ fn build_speaker() -> Vec<Value> {
     in_cluster.push(build_rule(GROUP, &["servicel2statuses", "servicel2statuses/status"], ALL));
     in_namespace.push(build_rule(GROUP, &["servicebgpstatuses", "servicebgpstatuses/status"], ALL));
     // Without this, a speaker listens on the interface of every pod.
-    let mut config_map = workload.build_object("v1", "ConfigMap");
+
     let interfaces = ["^lo$", "^veth", "^cni", "^flannel", "^cali", "^cilium", "^lxc", "^tunl", "^nodelocaldns"];
-    config_map["data"] = json!({"excludel2.yaml": json!({"announcedInterfacesToExclude": interfaces}).to_string()});
-    let volumes = [
-        ("/etc/memberlist", json!({"secret": {"secretName": GOSSIP_SECRET}})),
-        ("/etc/metallb", json!({"configMap": {"name": SPEAKER}})),
-    ];
-    let mut pod = workload.build_pod(&volumes, &build_container_fields(Some("127.0.0.1")));
-    pod["hostNetwork"] = json!(true);
-    [workload.build_account(&in_cluster, &in_namespace), vec![config_map, workload.build_daemon_set(pod)]].concat()
+    let data = json!({"excludel2.yaml": json!({"announcedInterfacesToExclude": interfaces}).to_string()});
+    let config_map = workload.build_object("v1", "ConfigMap", &json!({"data": data}));
+    let volumes =
+        [("/etc/memberlist", VolumeSource::Secret(GOSSIP_SECRET)), ("/etc/metallb", VolumeSource::ConfigMap(SPEAKER))];
+    let pods = workload.build_daemon_set(build_pod(&workload, &volumes, "127.0.0.1"), &json!({"hostNetwork": true}));
+    [workload.build_account(&in_cluster, &in_namespace), vec![config_map, pods]].concat()
 }

@@ -3,11 +3,10 @@
 
 use serde_json::{Value, json};
 
+use crate::api_objects::CONTROL_PLANE_LABEL;
 use crate::kubernetes::API_PORT;
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{
-    CONTROL_PLANE_LABEL, SYSTEM_NAMESPACE, Workload, build_field_variable, build_rule,
-};
+use crate::kubernetes::addons::workload::{SYSTEM_NAMESPACE, Workload, build_field_variable, build_named_rule};
 use crate::settings::Settings;
 
 const LEASE: &str = "kubeboot-api-address";
@@ -24,12 +23,9 @@ pub(super) fn build_objects(settings: &Settings, _: &AddOnInputs) -> Vec<Value> 
     // The pod asks the API server of its own node, so a node whose API server is down can't hold the address.
     let server = build_field_variable("KUBERNETES_SERVICE_HOST", "status.hostIP");
     let port = json!({"name": "KUBERNETES_SERVICE_PORT", "value": API_PORT.to_string()});
-    let mut pod = workload.build_pod(&[], &json!({"env": [server, port]}));
-    (pod["hostNetwork"], pod["nodeSelector"][CONTROL_PLANE_LABEL]) = (json!(true), json!(""));
-    let (mut lease, mut rule) = (
-        workload.build_object("coordination.k8s.io/v1", "Lease"),
-        build_rule("coordination.k8s.io", &["leases"], &["get", "update"]),
-    );
-    (lease["metadata"]["name"], rule["resourceNames"]) = (json!(LEASE), json!([LEASE]));
-    [workload.build_account(&[], &[rule]), vec![lease, workload.build_daemon_set(pod)]].concat()
+    let pod = workload.build_pod(&[], &[server, port], &json!({}));
+    let pods = workload.build_daemon_set(pod, &json!({"hostNetwork": true, "nodeSelector": {CONTROL_PLANE_LABEL: ""}}));
+    let lease = workload.build_object("coordination.k8s.io/v1", "Lease", &json!({"metadata": {"name": LEASE}}));
+    let rule = build_named_rule("coordination.k8s.io", "leases", LEASE, &["get", "update"]);
+    [workload.build_account(&[], &[rule]), vec![lease, pods]].concat()
 }

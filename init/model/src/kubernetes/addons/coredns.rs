@@ -5,6 +5,7 @@ pub mod upkeep;
 
 use serde_json::{Value, json};
 
+use crate::api_objects::CONTROL_PLANE_LABEL;
 use crate::kubernetes::addons::AddOnInputs;
 use crate::kubernetes::static_pods::NODE_MONITOR_GRACE_SECONDS;
 use crate::kubernetes::{PAUSE_IMAGE, select_dns_address};
@@ -125,11 +126,9 @@ fn build_service(settings: &Settings) -> Value {
 }
 
 fn build_deployment(settings: &Settings, node_count: usize) -> Value {
-    let mut pod = build_pod_spec();
+    let mut tolerations = list_tolerations();
     // The cloud-controller-manager that removes this taint may need DNS.
-    if let (true, Value::Array(tolerations)) =
-        (settings.programs.has_external_cloud_provider(), &mut pod["tolerations"])
-    {
+    if settings.programs.has_external_cloud_provider() {
         tolerations.push(json!({"key": "node.cloudprovider.kubernetes.io/uninitialized", "operator": "Exists"}));
     }
     json!({
@@ -142,7 +141,7 @@ fn build_deployment(settings: &Settings, node_count: usize) -> Value {
             // A lone replica stays until its successor is ready.
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": usize::from(node_count > 1)}},
             "selector": {"matchLabels": {"k8s-app": "kube-dns"}},
-            "template": {"metadata": {"labels": {"k8s-app": "kube-dns"}}, "spec": pod},
+            "template": {"metadata": {"labels": {"k8s-app": "kube-dns"}}, "spec": build_pod_spec(&tolerations)},
         },
     })
 }
@@ -162,16 +161,16 @@ fn build_toleration(taint: &str) -> Value {
     })
 }
 
-pub(super) fn list_tolerations() -> Value {
-    json!([
-        {"key": "CriticalAddonsOnly", "operator": "Exists"},
-        {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"},
+pub(super) fn list_tolerations() -> Vec<Value> {
+    vec![
+        json!({"key": "CriticalAddonsOnly", "operator": "Exists"}),
+        json!({"key": CONTROL_PLANE_LABEL, "effect": "NoSchedule"}),
         build_toleration("not-ready"),
         build_toleration("unreachable"),
-    ])
+    ]
 }
 
-fn build_pod_spec() -> Value {
+fn build_pod_spec(tolerations: &[Value]) -> Value {
     let port =
         |name: &str, number: u16, protocol: &str| json!({"name": name, "containerPort": number, "protocol": protocol});
     json!({
@@ -184,7 +183,7 @@ fn build_pod_spec() -> Value {
                 "topologyKey": "kubernetes.io/hostname",
             },
         }]}},
-        "tolerations": list_tolerations(),
+        "tolerations": tolerations,
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [{

@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use crate::api_objects::ObjectReference;
+use crate::api_objects::{ObjectMeta, ObjectReference};
 use crate::kubernetes::addons::{AddOn, is_known_addon};
 use crate::settings::is_dns_name;
+use crate::settings::programs::merge_values;
 
 /// The ConfigMap's path in the API.
 pub const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/kubeboot-addons";
@@ -34,7 +35,7 @@ impl ObjectReference {
 pub fn label_objects(addon: &AddOn) -> Vec<Value> {
     let label = |object: &Value| {
         let mut object = object.clone();
-        object["metadata"]["labels"][ADDON_LABEL] = json!(addon.name);
+        merge_values(&mut object, &json!({"metadata": {"labels": {ADDON_LABEL: addon.name}}}));
         object
     };
     addon.objects.iter().map(label).collect()
@@ -51,17 +52,18 @@ pub fn list_objects(addons: &[AddOn]) -> Inventory {
 /// Parses the list in the ConfigMap. An entry that can't be parsed counts as empty: its objects stay, which is
 /// safe.
 pub fn parse_config_map(config_map: Option<&Value>) -> Inventory {
-    let data = config_map.and_then(|map| map.get("data")).and_then(Value::as_object);
-    let entry = |(name, text): (&String, &Value)| {
-        Some((name.clone(), text.as_str().and_then(|text| serde_json::from_str(text).ok())?))
-    };
-    data.map(|data| data.iter().filter_map(entry).collect()).unwrap_or_default()
+    let parse = |(name, text): (String, Value)| Some((name, serde_json::from_str(text.as_str()?).ok()?));
+    read_entries(config_map).into_iter().filter_map(parse).collect()
+}
+
+fn read_entries(config_map: Option<&Value>) -> Map<String, Value> {
+    config_map.and_then(|map| map["data"].as_object()).cloned().unwrap_or_default()
 }
 
 /// Returns the entries of the add-ons that only a newer kubeboot has. They are written back as they are, and their
 /// objects stay.
-pub fn find_newer_entries(config_map: Option<&Value>, wanted: &Inventory) -> serde_json::Map<String, Value> {
-    let mut entries = config_map.and_then(|map| map["data"].as_object()).cloned().unwrap_or_default();
+pub fn find_newer_entries(config_map: Option<&Value>, wanted: &Inventory) -> Map<String, Value> {
+    let mut entries = read_entries(config_map);
     entries.retain(|name, _| !is_known_addon(name) && !wanted.contains_key(name));
     entries
 }
@@ -98,9 +100,8 @@ pub fn find_dropped_objects(listed: &Inventory, wanted: &Inventory) -> Vec<(Stri
 }
 
 /// Whether an object still belongs to the add-on. A user who removes the label keeps the object.
-pub fn belongs_to_addon(object: &Value, addon: &str) -> bool {
-    let labels = object.pointer("/metadata/labels").and_then(Value::as_object);
-    labels.and_then(|labels| labels.get(ADDON_LABEL)).and_then(Value::as_str) == Some(addon)
+pub fn belongs_to_addon(object: &ObjectMeta, addon: &str) -> bool {
+    object.find_label(ADDON_LABEL) == Some(addon)
 }
 
 /// What the name of a set's inventory, a ConfigMap in `kube-system`, begins with.
@@ -128,6 +129,7 @@ pub fn is_set_name(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use crate::api_objects::Object;
     use crate::kubernetes::addons::inventory::*;
 
     fn addon(name: &'static str, objects: &[&str]) -> AddOn {
@@ -156,10 +158,11 @@ mod tests {
 
     #[test]
     fn object_without_the_label_belongs_to_no_addon() {
-        let object = label_objects(&addon("dns", &["a"])).remove(0);
+        let Object { metadata: object, .. } =
+            serde_json::from_value(label_objects(&addon("dns", &["a"])).remove(0)).unwrap();
         assert!(belongs_to_addon(&object, "dns"));
         assert!(!belongs_to_addon(&object, "other"));
-        assert!(!belongs_to_addon(&json!({"metadata": {"name": "a"}}), "dns"));
+        assert!(!belongs_to_addon(&ObjectMeta::default(), "dns"));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{READ, SYSTEM_NAMESPACE, Workload, build_rule};
+use crate::kubernetes::addons::workload::{READ, SYSTEM_NAMESPACE, VolumeSource, Workload, build_rule};
 use crate::settings::Settings;
 
 const AUTHORITY_CONFIG_MAP: &str = "kubelet-serving-ca";
@@ -34,22 +34,20 @@ pub(super) fn build_objects(_: &Settings, _: &AddOnInputs) -> Vec<Value> {
         capabilities: &[],
         memory: 64,
     };
-    let probe = |path: &str| json!({"httpGet": {"path": path, "port": PORT, "scheme": "HTTPS"}, "timeoutSeconds": 5});
-    let (mut readiness, mut liveness) = (probe("/readyz"), probe("/livez"));
-    (readiness["periodSeconds"], readiness["failureThreshold"]) = (json!(3), json!(10));
-    (liveness["initialDelaySeconds"], liveness["failureThreshold"]) = (json!(120), json!(6));
-    let fields = json!({"readinessProbe": readiness, "livenessProbe": liveness});
-    let pod = workload.build_pod(&[(AUTHORITY_FOLDER, json!({"configMap": {"name": AUTHORITY_CONFIG_MAP}}))], &fields);
-    let mut service = workload.build_object("v1", "Service");
-    service["spec"] =
-        json!({"selector": workload.labels(), "ports": [{"name": "https", "port": 443, "targetPort": PORT}]});
+    let request = |path: &str| json!({"path": path, "port": PORT, "scheme": "HTTPS"});
+    let fields = json!({
+        "readinessProbe": {"httpGet": request("/readyz"), "timeoutSeconds": 5, "periodSeconds": 3, "failureThreshold": 10},
+        "livenessProbe": {"httpGet": request("/livez"), "timeoutSeconds": 5, "initialDelaySeconds": 120, "failureThreshold": 6},
+    });
+    let pod = workload.build_pod(&[(AUTHORITY_FOLDER, VolumeSource::ConfigMap(AUTHORITY_CONFIG_MAP))], &[], &fields);
+    let spec = json!({"selector": workload.labels(), "ports": [{"name": "https", "port": 443, "targetPort": PORT}]});
     let rules = [build_rule("", &["nodes/metrics"], &["get"]), build_rule("", &["nodes", "pods"], READ)];
     let others = vec![
         workload.build_binding("kubeboot:metrics-server:delegator", "ClusterRole", "system:auth-delegator"),
         workload.build_binding("kubeboot:metrics-server:reader", "Role", "extension-apiserver-authentication-reader"),
         build_reader_role(),
-        service,
-        workload.build_deployment(pod),
+        workload.build_object("v1", "Service", &json!({"spec": spec})),
+        workload.build_deployment(pod, json!({})),
         build_api_service(&workload),
     ];
     [workload.build_account(&rules, &[]), others].concat()

@@ -24,6 +24,7 @@ pub use addresses::DEFINITIONS_PATH;
 use serde_json::Value;
 pub use workload::PROGRAMS;
 
+use crate::api_objects::CONTROL_PLANE_LABEL;
 use crate::newer_data::{NewerData, ReadError};
 use crate::settings::Settings;
 use crate::settings::addons::Selection;
@@ -157,7 +158,7 @@ pub const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-
 /// settings. Unlike with kubeadm, a control plane that runs users' pods takes their traffic too.
 pub fn build_control_plane_labels(settings: &Settings) -> BTreeMap<String, String> {
     let mut labels = settings.node.labels.clone();
-    labels.insert("node-role.kubernetes.io/control-plane".to_owned(), String::new());
+    labels.insert(CONTROL_PLANE_LABEL.to_owned(), String::new());
     if settings.node.taints.iter().any(|taint| !taint.ends_with(":PreferNoSchedule")) {
         labels.insert(EXCLUDED_LABEL.to_owned(), String::new());
     }

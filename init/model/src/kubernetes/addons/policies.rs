@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{READ, SYSTEM_NAMESPACE, Workload, build_host_path, build_rule};
+use crate::kubernetes::addons::workload::{
+    READ, SYSTEM_NAMESPACE, VolumeSource, Workload, build_named_rule, build_rule,
+};
 use crate::kubernetes::firewall::nftables_family;
 use crate::settings::Settings;
 
@@ -54,10 +56,8 @@ pub(super) fn build_objects(_: &Settings, _: &AddOnInputs) -> Vec<Value> {
         build_rule("", &["namespaces", "nodes", "pods"], READ),
         build_rule("networking.k8s.io", &["networkpolicies"], READ),
     ];
-    let mut own = build_rule("apps", &["daemonsets"], READ);
-    own["resourceNames"] = json!([PROGRAM]);
-    let volumes = [(FOLDER, build_host_path(FOLDER)), ("/var/run/nri", build_host_path("/run/nri"))];
-    let mut pod = workload.build_pod(&volumes, &json!({}));
-    pod["hostNetwork"] = json!(true);
-    [workload.build_account(&rules, &[own]), vec![workload.build_daemon_set(pod)]].concat()
+    let own = build_named_rule("apps", "daemonsets", PROGRAM, READ);
+    let volumes = [(FOLDER, VolumeSource::HostFolder(FOLDER)), ("/var/run/nri", VolumeSource::HostFolder("/run/nri"))];
+    let pods = workload.build_daemon_set(workload.build_pod(&volumes, &[], &json!({})), &json!({"hostNetwork": true}));
+    [workload.build_account(&rules, &[own]), vec![pods]].concat()
 }

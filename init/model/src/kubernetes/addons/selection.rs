@@ -5,7 +5,9 @@
 
 use serde_json::{Value, json};
 
+use crate::cluster_records::objects::ConfigMapData;
 use crate::kubernetes::addons::{AddOnDefinition, Switch};
+use crate::newer_data::ReadError;
 use crate::settings::addons::Selection;
 
 pub const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
@@ -27,9 +29,11 @@ impl Selection {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {DATA_KEY: json!(self).to_string()}})
     }
 
-    pub fn from_config_map(config_map: &Value) -> Result<Self, String> {
-        serde_json::from_str(config_map["data"][DATA_KEY].as_str().unwrap_or_default()).map_err(|error| {
+    pub fn from_config_map(config_map: &Value) -> Result<Self, ReadError> {
+        let text = ConfigMapData::new(config_map).text(DATA_KEY).unwrap_or_default();
+        let describe = |error| {
             format!("the ConfigMap kube-system/{FIRST_VALUES} is damaged: {error}. No add-on changes. Fix: delete it")
-        })
+        };
+        serde_json::from_str(text).map_err(|error| ReadError::Damaged(describe(error)))
     }
 }

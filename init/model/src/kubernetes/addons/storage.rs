@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
+use crate::api_objects::Object;
 use crate::kubernetes::addons::workload::{
-    READ, SYSTEM_NAMESPACE, Workload, build_field_variable, build_host_path, build_rule,
+    READ, SYSTEM_NAMESPACE, VolumeSource, Workload, build_field_variable, build_rule,
 };
 use crate::kubernetes::addons::{AddOnInputs, admission};
 use crate::settings::Settings;
@@ -21,10 +22,10 @@ const GROUP: &str = "storage.k8s.io";
 const DEFAULT_MAX_PERCENT: u8 = 50;
 
 /// A new class is the default one unless another is. After that, it is what the admin has made it.
-pub fn is_default_class(classes: &Value) -> bool {
-    let mut classes = classes["items"].as_array().into_iter().flatten().map(|class| &class["metadata"]);
-    let is_default = |class: &Value| class["annotations"][DEFAULT_ANNOTATION] == "true";
-    classes.clone().find(|class| class["name"] == CLASS).map_or_else(|| !classes.any(is_default), is_default)
+pub fn is_default_class(classes: &[Object]) -> bool {
+    let is_default = |class: &Object| class.metadata.annotations.get(DEFAULT_ANNOTATION).is_some_and(|it| it == "true");
+    let own = classes.iter().find(|class| class.metadata.name == CLASS);
+    own.map_or_else(|| !classes.iter().any(is_default), is_default)
 }
 
 pub(super) fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Value> {
@@ -51,7 +52,7 @@ pub(super) fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Va
     let in_namespace = [build_rule(GROUP, &["csistoragecapacities"], &["create", "patch"])];
     let variables =
         [build_field_variable("POD_NAME", "metadata.name"), build_field_variable("POD_UID", "metadata.uid")];
-    let pod = workload.build_pod(&[(FOLDER, build_host_path(FOLDER))], &json!({"env": variables}));
+    let pod = workload.build_pod(&[(FOLDER, VolumeSource::HostFolder(FOLDER))], &variables, &json!({}));
     let class = json!({
         "apiVersion": format!("{GROUP}/v1"),
         "kind": "StorageClass",
@@ -67,7 +68,7 @@ pub(super) fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Va
         "metadata": {"name": PROVISIONER},
         "spec": {"attachRequired": false, "storageCapacity": true},
     });
-    let others = vec![workload.build_daemon_set(pod), driver, class];
+    let others = vec![workload.build_daemon_set(pod, &json!({})), driver, class];
     [build_policy(&workload).into(), workload.build_account(&in_cluster, &in_namespace), others].concat()
 }
 
@@ -113,7 +114,7 @@ mod tests {
     fn default_class_is_left_to_the_admin() {
         let judge = |classes: &[(&str, &str)]| {
             let build = |(name, is_default): &(&str, &str)| json!({"metadata": {"name": name, "annotations": {DEFAULT_ANNOTATION: is_default}}});
-            is_default_class(&json!({"items": classes.iter().map(build).collect::<Vec<_>>()}))
+            is_default_class(&serde_json::from_value::<Vec<Object>>(classes.iter().map(build).collect()).unwrap())
         };
         assert!(judge(&[]) && judge(&[("nfs", "false")]) && judge(&[("nfs", "true"), (CLASS, "true")]));
         assert!(!judge(&[("nfs", "true")]) && !judge(&[(CLASS, "false")]));

@@ -1,8 +1,8 @@
 //! What admins are told about the add-ons.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use crate::api_objects::{ObjectMeta, api_types};
 use crate::console_text::table::render_table;
 use crate::settings::addons::Selection;
 
@@ -31,16 +31,27 @@ pub struct AddOnStatus {
     pub conflict: Option<String>,
 }
 
-/// Returns how many pods of a Deployment or a DaemonSet are ready and current, and how many it wants. One that its
-/// controller has not seen yet wants at least one.
-pub fn count_pods(workload: &Value) -> (u64, u64) {
-    let count =
-        |fields: [&str; 2]| fields.iter().find_map(|field| workload.pointer(field)?.as_u64()).unwrap_or_default();
-    let wanted = count(["/spec/replicas", "/status/desiredNumberScheduled"]).max(1);
-    let ready = count(["/status/readyReplicas", "/status/numberReady"])
-        .min(count(["/status/updatedReplicas", "/status/updatedNumberScheduled"]));
-    let is_seen = workload["status"]["observedGeneration"] == workload["metadata"]["generation"];
-    (if is_seen { ready.min(wanted) } else { 0 }, wanted)
+api_types! {
+    /// A Deployment or a DaemonSet. Each has only its own counts.
+    pub struct PodController { metadata: ObjectMeta, spec: ControllerSpec, status: ControllerStatus }
+    pub struct ControllerSpec { replicas: u64 }
+
+    pub struct ControllerStatus {
+        observed_generation: i64,
+        desired_number_scheduled: u64,
+        #[serde(alias = "numberReady")]
+        ready_replicas: u64,
+        #[serde(alias = "updatedNumberScheduled")]
+        updated_replicas: u64,
+    }
+}
+
+/// Returns how many pods are ready and current, and how many are wanted: at least one, even before the controller has
+/// seen the object.
+pub fn count_pods(PodController { metadata, spec, status }: &PodController) -> (u64, u64) {
+    let wanted = spec.replicas.max(status.desired_number_scheduled).max(1);
+    let ready = status.ready_replicas.min(status.updated_replicas).min(wanted);
+    (if status.observed_generation == metadata.generation { ready } else { 0 }, wanted)
 }
 
 impl AddOnStatus {
@@ -84,5 +95,26 @@ impl AddOnList {
             .chain(own)
             .collect::<Vec<_>>()
             .join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::kubernetes::addons::view::*;
+
+    #[test]
+    fn only_ready_pods_of_the_current_generation_count() {
+        let count = |generation: u32, spec, status| {
+            let object = json!({"metadata": {"generation": generation}, "spec": spec, "status": status});
+            count_pods(&serde_json::from_value(object).unwrap())
+        };
+        let deployment = json!({"observedGeneration": 4, "readyReplicas": 2, "updatedReplicas": 1});
+        assert_eq!(count(4, json!({"replicas": 2}), deployment.clone()), (1, 2));
+        assert_eq!(count(5, json!({"replicas": 2}), deployment), (0, 2));
+        let daemon_set = json!({"observedGeneration": 1, "desiredNumberScheduled": 5, "numberReady": 3, "updatedNumberScheduled": 4});
+        assert_eq!(count(1, json!({}), daemon_set), (3, 5));
+        assert_eq!(count(1, json!({}), json!({})), (0, 1));
     }
 }

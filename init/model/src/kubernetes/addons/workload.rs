@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::api_objects::{CONTROL_PLANE_LABEL, omit_nulls};
 use crate::kubernetes::PAUSE_IMAGE;
 use crate::kubernetes::addons::coredns;
 use crate::paths;
@@ -17,10 +18,11 @@ pub const PROGRAMS: [&str; 6] = [
     "metrics-server",
     "volume-provisioner",
 ];
-pub(super) const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+
 pub(super) const SYSTEM_NAMESPACE: &str = "kube-system";
 pub(super) const READ: &[&str] = &["get", "list", "watch"];
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
+const RBAC_VERSION: &str = "rbac.authorization.k8s.io/v1";
 const NOBODY: u32 = 65534;
 
 /// A Deployment or a DaemonSet with one container, and its service account. All have the name of the program.
@@ -38,19 +40,43 @@ pub(super) fn build_rule(group: &str, resources: &[&str], verbs: &[&str]) -> Val
     json!({"apiGroups": [group], "resources": resources, "verbs": verbs})
 }
 
+/// Builds a rule for one object.
+pub(super) fn build_named_rule(group: &str, resource: &str, name: &str, verbs: &[&str]) -> Value {
+    json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": verbs})
+}
+
 /// Returns a variable that the kubelet fills with a field of the pod.
 pub(super) fn build_field_variable(name: &str, path: &str) -> Value {
     json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})
 }
 
-pub(super) fn build_host_path(path: &str) -> Value {
-    json!({"hostPath": {"path": path, "type": "DirectoryOrCreate"}})
+/// What a container mounts. It can write only to a host folder.
+#[derive(Clone, Copy)]
+pub(super) enum VolumeSource {
+    Release,
+    HostFolder(&'static str),
+    ConfigMap(&'static str),
+    Secret(&'static str),
+}
+
+impl VolumeSource {
+    fn build_volume(self, name: Option<&str>) -> Value {
+        match self {
+            Self::Release => json!({"name": name, "hostPath": {"path": paths::RELEASE_MOUNT, "type": "Directory"}}),
+            Self::HostFolder(path) => json!({"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}}),
+            Self::ConfigMap(object) => json!({"name": name, "configMap": {"name": object}}),
+            Self::Secret(object) => json!({"name": name, "secret": {"secretName": object}}),
+        }
+    }
 }
 
 impl Workload {
-    pub(super) fn build_object(&self, api_version: &str, kind: &str) -> Value {
+    /// Builds an object with the workload's name and labels, and lays `fields` over it.
+    pub(super) fn build_object(&self, api_version: &str, kind: &str, fields: &Value) -> Value {
         let metadata = json!({"name": self.program, "namespace": self.namespace, "labels": self.labels()});
-        json!({"apiVersion": api_version, "kind": kind, "metadata": metadata})
+        let mut object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
+        merge_values(&mut object, fields);
+        object
     }
 
     pub(super) fn labels(&self) -> Value {
@@ -60,26 +86,27 @@ impl Workload {
     /// Builds the service account, with rights in the whole cluster and in its namespace.
     pub(super) fn build_account(&self, in_cluster: &[Value], in_namespace: &[Value]) -> Vec<Value> {
         let (name, mut objects) =
-            (format!("kubeboot:{}", self.program), vec![self.build_object("v1", "ServiceAccount")]);
+            (format!("kubeboot:{}", self.program), vec![self.build_object("v1", "ServiceAccount", &json!({}))]);
         for (kind, rules) in [("ClusterRole", in_cluster), ("Role", in_namespace)] {
             if !rules.is_empty() {
-                let binding = self.build_binding(&name, kind, &name);
-                let (version, metadata) = (&binding["apiVersion"], &binding["metadata"]);
-                objects.extend([
-                    json!({"apiVersion": version, "kind": kind, "metadata": metadata, "rules": rules}),
-                    binding,
-                ]);
+                let metadata = self.build_rbac_metadata(&name, kind);
+                objects.push(json!({"apiVersion": RBAC_VERSION, "kind": kind, "metadata": metadata, "rules": rules}));
+                objects.push(self.build_binding(&name, kind, &name));
             }
         }
         objects
     }
 
+    fn build_rbac_metadata(&self, name: &str, kind: &str) -> Value {
+        omit_nulls(json!({"name": name, "namespace": (kind == "Role").then_some(self.namespace)}))
+    }
+
     /// Gives the service account a role of this kind.
     pub(super) fn build_binding(&self, name: &str, kind: &str, role: &str) -> Value {
         json!({
-            "apiVersion": format!("{RBAC_GROUP}/v1"),
+            "apiVersion": RBAC_VERSION,
             "kind": format!("{kind}Binding"),
-            "metadata": if kind == "Role" { json!({"name": name, "namespace": self.namespace}) } else { json!({"name": name}) },
+            "metadata": self.build_rbac_metadata(name, kind),
             "roleRef": {"apiGroup": RBAC_GROUP, "kind": kind, "name": role},
             "subjects": [{"kind": "ServiceAccount", "name": self.program, "namespace": self.namespace}],
         })
@@ -87,24 +114,25 @@ impl Workload {
 
     /// Builds a pod's specification. `volumes` are paths in the container with their sources. `fields` are laid over
     /// the container.
-    pub(super) fn build_pod(&self, volumes: &[(&str, Value)], fields: &Value) -> Value {
-        let release = (paths::RELEASE_MOUNT, json!({"hostPath": {"path": paths::RELEASE_MOUNT, "type": "Directory"}}));
+    pub(super) fn build_pod(&self, volumes: &[(&str, VolumeSource)], variables: &[Value], fields: &Value) -> Value {
         let (mut mounts, mut sources) = (Vec::new(), Vec::new());
-        for (path, mut source) in [release].into_iter().chain(volumes.iter().cloned()) {
-            source["name"] = json!(path.rsplit('/').next());
-            let is_read_only = source["hostPath"]["type"] != "DirectoryOrCreate";
-            mounts.push(json!({"name": source["name"], "mountPath": path, "readOnly": is_read_only}));
-            sources.push(source);
+        for (path, source) in [(paths::RELEASE_MOUNT, VolumeSource::Release)].iter().chain(volumes) {
+            let (name, is_read_only) = (path.rsplit('/').next(), !matches!(source, VolumeSource::HostFolder(_)));
+            mounts.push(json!({"name": name, "mountPath": path, "readOnly": is_read_only}));
+            sources.push(source.build_volume(name));
         }
+        let variables = [&[build_field_variable("NODE_NAME", "spec.nodeName")], variables].concat();
         let mut container = json!({
             "name": self.program,
             "image": PAUSE_IMAGE,
             "imagePullPolicy": "Never",
             "command": [format!("{}/bin/{}", paths::RELEASE_MOUNT, self.program)],
             "args": self.arguments,
-            "env": [build_field_variable("NODE_NAME", "spec.nodeName")],
+            "env": variables,
             "resources": {"requests": {"cpu": "10m", "memory": format!("{}Mi", self.memory)}},
             "securityContext": {
+                // The API server refuses the two together.
+                "allowPrivilegeEscalation": (!self.capabilities.contains(&"SYS_ADMIN")).then_some(false),
                 "capabilities": {"add": self.capabilities, "drop": ["ALL"]},
                 "readOnlyRootFilesystem": true,
                 "runAsUser": if self.capabilities.is_empty() { NOBODY } else { 0 },
@@ -113,16 +141,9 @@ impl Workload {
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "volumeMounts": mounts,
         });
-        // The API server refuses the two together.
-        if !self.capabilities.contains(&"SYS_ADMIN") {
-            container["securityContext"]["allowPrivilegeEscalation"] = json!(false);
-        }
-        let mut variables = container["env"].as_array().cloned().unwrap_or_default();
-        variables.extend(fields["env"].as_array().into_iter().flatten().cloned());
         merge_values(&mut container, fields);
-        container["env"] = variables.into();
         json!({
-            "containers": [container],
+            "containers": [omit_nulls(container)],
             "nodeSelector": {NODE_LABEL: ""},
             "serviceAccountName": self.program,
             "terminationGracePeriodSeconds": 5,
@@ -130,24 +151,23 @@ impl Workload {
         })
     }
 
-    fn build_controller(&self, kind: &str, mut pod: Value, fields: &Value) -> Value {
-        merge_values(&mut pod, fields);
-        let mut object = self.build_object("apps/v1", kind);
+    fn build_controller(&self, kind: &str, mut pod: Value, pod_fields: &[&Value], mut spec: Value) -> Value {
+        pod_fields.iter().for_each(|fields| merge_values(&mut pod, fields));
         let template = json!({"metadata": {"labels": self.labels()}, "spec": pod});
-        object["spec"] = json!({"selector": {"matchLabels": self.labels()}, "template": template});
-        object
+        merge_values(&mut spec, &json!({"selector": {"matchLabels": self.labels()}, "template": template}));
+        self.build_object("apps/v1", kind, &json!({"spec": spec}))
     }
 
-    /// Runs the pod on every node that it selects, whatever its taints.
-    pub(super) fn build_daemon_set(&self, pod: Value) -> Value {
-        let fields = json!({"priorityClassName": "system-node-critical", "tolerations": [{"operator": "Exists"}]});
-        let mut object = self.build_controller("DaemonSet", pod, &fields);
-        object["spec"]["updateStrategy"] = json!({"rollingUpdate": {"maxUnavailable": "10%"}});
-        object
+    /// Runs the pod on every node that it selects, whatever its taints. `fields` are laid over the pod.
+    pub(super) fn build_daemon_set(&self, pod: Value, fields: &Value) -> Value {
+        let common = json!({"priorityClassName": "system-node-critical", "tolerations": [{"operator": "Exists"}]});
+        let spec = json!({"updateStrategy": {"rollingUpdate": {"maxUnavailable": "10%"}}});
+        self.build_controller("DaemonSet", pod, &[&common, fields], spec)
     }
 
-    /// Runs the pod once, and on a control plane if it can, which leaves the workers' memory to users.
-    pub(super) fn build_deployment(&self, pod: Value) -> Value {
+    /// Runs the pod once, and on a control plane if it can, which leaves the workers' memory to users. `spec` has
+    /// further fields of the Deployment.
+    pub(super) fn build_deployment(&self, pod: Value, spec: Value) -> Value {
         let control_plane = json!({"matchExpressions": [{"key": CONTROL_PLANE_LABEL, "operator": "Exists"}]});
         let preferences = json!([{"weight": 100, "preference": control_plane}]);
         let fields = json!({
@@ -155,6 +175,6 @@ impl Workload {
             "priorityClassName": "system-cluster-critical",
             "tolerations": coredns::list_tolerations(),
         });
-        self.build_controller("Deployment", pod, &fields)
+        self.build_controller("Deployment", pod, &[&fields], spec)
     }
 }

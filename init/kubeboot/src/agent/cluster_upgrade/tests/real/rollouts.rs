@@ -201,7 +201,7 @@ fn grant_without_labels(cluster: &TestCluster) {
     let mut object = cluster.read_object();
     advance_rollout(&mut object, &store::list_nodes(&cluster.api, "").unwrap(), clock::unix_seconds());
     let mut config_map = object.to_config_map();
-    config_map["metadata"] = object.metadata.unwrap();
+    config_map["metadata"] = serde_json::to_value(object.metadata.unwrap()).unwrap();
     cluster.api.put(object::PATH, &config_map).unwrap();
 }
 
