@@ -1,6 +1,6 @@
 #![no_main]
-//! Fuzzes the trailer, manifest, signature and key file of a release, the slot table, and the cluster's upgrade object.
-//! The first byte selects the parser.
+//! Fuzzes the trailer, manifest, signature and key file of a release, the slot table, the cluster's upgrade object,
+//! Nodes and Pods. The first byte selects the parser.
 
 use std::io::Cursor;
 
@@ -38,6 +38,9 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
                 let _ = config.map(|config| config.is_window_open(data.len() as u64 * 3600));
             }
             if let Ok(json) = text.parse() {
+                let pods = [serde_json::from_str(&text).unwrap_or_default()];
+                let _ = model::health::observe_pods(&pods, &Default::default());
+                let _ = model::node_removal::list_drain_warnings(&pods, Some(60));
                 let nodes = [ClusterNode::from_node(&serde_json::from_str(&text).unwrap_or_default())];
                 advance_rollout(&mut UpgradeObject::from_config_map(&json).unwrap_or_default(), &nodes, 0);
             }

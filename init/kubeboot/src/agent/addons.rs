@@ -3,8 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use model::api_objects::CONTROL_PLANE_LABEL;
-use model::api_objects::{Object, format_node_pods_path};
+use model::api_objects::{CONTROL_PLANE_LABEL, Object, format_node_pods_path};
 use model::cluster_upgrade::report::has_older_control_plane;
 use model::cluster_upgrade::settings::find_deciding_revision;
 use model::kubernetes::addons::view::describe_conflict;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::health::parse_node;
+use model::api_objects::format_node_path;
 use model::token::compute_fingerprint;
 use model::welcome::screen::{ScreenHeader, find_node_problem};
 use protocol::admin::known_clusters::format_fingerprint;
@@ -33,12 +33,12 @@ pub(super) fn start_thread(
     let fingerprint = format_fingerprint(&compute_fingerprint(&this_node.cluster.identity_public_key()));
     let (release, boot_id) = (this_node.release.version.clone(), read_boot_id(&root));
     // With this version, the API server answers from its cache.
-    let path = format!("/api/v1/nodes/{}?resourceVersion=0", node.name);
+    let path = format!("{}?resourceVersion=0", format_node_path(&node.name));
     let mut backoff = wait::Backoff::new(MIN_PAUSE, MAX_PAUSE);
     let draw = move || {
         if let Some(mut screen) = terminals::open_screen(&root) {
-            let problem = match api.api().get_optional(&path) {
-                Ok(object) => find_node_problem(object.as_ref().map(parse_node).as_ref(), &boot_id),
+            let problem = match api.api().read_optional(&path) {
+                Ok(object) => find_node_problem(object.as_ref(), &boot_id),
                 Err(error) => Some(format!("waiting for an API server ({error})")),
             };
             let header = ScreenHeader {

@@ -232,11 +232,11 @@ impl Agent<'_> {
         let boot_id = health_checks::read_boot_id(self.root);
         let ready = wait::wait_until("the node to be Ready", NODE_READY_TIMEOUT, MIN_RETRY_PAUSE, || {
             systemd::notify_watchdog();
-            let to_message = |error: ApiError| error.to_string();
+
             if !has_pod_cidr {
-                has_pod_cidr = self.assign_pod_cidr().map_err(to_message)?;
+                has_pod_cidr = self.assign_pod_cidr().map_err(|error| error.to_string())?;
             }
-            reconcile::check_node_ready(&self.api(), node, &boot_id).map_err(to_message)?
+            reconcile::check_node_ready(&self.api(), node, &boot_id)
         });
         if let Err(timeout) = ready {
             warn!("{timeout}. Everything else starts now");

@@ -1,7 +1,6 @@
 //! Does what [`model::kubernetes::addons::coredns::upkeep`] decides.
 
-use model::api_objects::ObjectReference;
-use model::api_objects::{NODES_PATH, Node, Pod};
+use model::api_objects::{NODES_PATH, Node, ObjectReference, Pod};
 use model::kubernetes::addons::AddOn;
 use model::kubernetes::addons::coredns::{self, upkeep};
 use model::node_removal::{PodReference, build_eviction};

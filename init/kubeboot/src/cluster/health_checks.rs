@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 
-use model::health::{
-    self, ExpectedState, Finding, ObservedNode, ObservedPod, ObservedState, Outcome, parse_node, parse_pods,
-};
+use model::api_objects::{Node, format_node_pods_path};
+use model::health::{self, ExpectedState, Finding, ObservedPod, ObservedState, Outcome, observe_pods};
 use model::kubernetes::containerd::CONTAINER_STATE_DIR;
 use model::kubernetes::static_pods::POD_PORTS;
 use model::paths;
@@ -169,9 +168,7 @@ impl HealthObserver {
 
     fn is_node_ready(&self) -> bool {
         let Some(Ok(node)) = &self.observed.node else { return false };
-        node.boot_id == self.expected.boot_id
-            && node.ready.as_ref().is_some_and(|ready| ready.status)
-            && !node.pod_cidrs.is_empty()
+        node.status.node_info.boot_id == self.expected.boot_id && node.is_ready() && !node.spec.pod_cidrs.is_empty()
     }
 
     /// Sends a DNS query, but only if the Service has a ready endpoint: an unanswered query takes its whole timeout.
@@ -179,7 +176,7 @@ impl HealthObserver {
         // A worker has no permission to list the endpoints. In most cases the cluster's DNS has been running long
         // before a worker joins.
         if self.is_control_plane() {
-            let slices = self.api.get(DNS_ENDPOINTS_PATH).map_err(|error| error.to_string())?;
+            let slices = self.api.list(DNS_ENDPOINTS_PATH).map_err(|error| error.to_string())?;
             if !health::has_ready_endpoint(&slices) {
                 return Err("the Service kube-dns has no ready endpoint".into());
             }
@@ -198,21 +195,19 @@ impl HealthObserver {
         }
     }
 
-    fn get_node(&self) -> Result<ObservedNode, Finding> {
-        let path = format!("/api/v1/nodes/{}", self.expected.node_name);
-        match self.api.get_optional(&path) {
-            Ok(Some(node)) => Ok(parse_node(&node)),
+    fn get_node(&self) -> Result<Node, Finding> {
+        match self.api.read_node(&self.expected.node_name) {
+            Ok(Some(node)) => Ok(node),
             Ok(None) => Err(format!("the kubelet has not registered {} yet", self.expected.node_name).into()),
             Err(error) => Err(error.to_string().into()),
         }
     }
 
     fn list_pods(&self) -> Result<Vec<ObservedPod>, Finding> {
-        let path =
-            format!("/api/v1/namespaces/kube-system/pods?fieldSelector=spec.nodeName%3D{}", self.expected.node_name);
-        let pods = self.api.get(&path).map_err(|error| error.to_string())?;
+        let path = format_node_pods_path(Some("kube-system"), &self.expected.node_name);
+        let pods = self.api.list(&path).map_err(|error| error.to_string())?;
         // List the containers after the pods: every container that the answer reports as running had started before.
-        Ok(parse_pods(&pods, &list_started_containers(&self.root)))
+        Ok(observe_pods(&pods, &list_started_containers(&self.root)))
     }
 
     /// Lists the static pods that listen on their ports, but have had no mirror pod for long.

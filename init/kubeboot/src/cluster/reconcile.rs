@@ -1,10 +1,10 @@
 //! Reconciles objects in the cluster with their desired state: admission policies, node labels and leases.
 
-use model::api_objects::ObjectReference;
-use model::api_objects::{Lease, List, NODES_PATH, Node, Object};
+use model::api_objects::{Lease, List, NODES_PATH, Node, Object, ObjectReference};
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND, read_resource_version, set_resource_version};
 use model::cluster_upgrade::settings::marks::NodeMarks;
+use model::health::Finding;
 use model::kubernetes::addons::{self, admission, certificate_requests, node_networks, removed_nodes};
 use model::kubernetes::network;
 use serde_json::{Value, json};
@@ -156,23 +156,19 @@ pub fn assign_first_node_cidr(
     Ok(true)
 }
 
-/// Checks whether the node has been Ready since this boot, whose id is `boot_id`. The inner `Err` describes its
-/// actual state.
-///
-/// # Errors
-/// The request fails.
-pub fn check_node_ready(api: &ApiClient, node: &str, boot_id: &str) -> Result<Result<(), String>, ApiError> {
-    let Some(node_object) = api.read_node(node)? else {
-        return Ok(Err(format!("the kubelet has not registered {node}")));
-    };
-    Ok(match node_object.find_condition("Ready") {
-        _ if node_object.status.node_info.boot_id != boot_id => {
-            Err("the kubelet has not reported since this boot".to_owned())
-        }
+/// Checks whether the node has been Ready since this boot, whose id is `boot_id`. The error says what was
+/// found, or why the request failed.
+pub fn check_node_ready(api: &ApiClient, name: &str, boot_id: &str) -> Result<(), Finding> {
+    let node = api
+        .read_node(name)
+        .map_err(|error| error.to_string())?
+        .ok_or_else(|| format!("the kubelet has not registered {name}"))?;
+    match node.find_condition("Ready") {
+        _ if node.status.node_info.boot_id != boot_id => Err("the kubelet has not reported since this boot".into()),
         Some(ready) if ready.is_true() => Ok(()),
-        Some(condition) => Err(format!("{}: {}", condition.reason, condition.message)),
-        None => Err("the kubelet has not reported yet".to_owned()),
-    })
+        Some(condition) => Err(format!("{}: {}", condition.reason, condition.message).into()),
+        None => Err("the kubelet has not reported yet".into()),
+    }
 }
 
 /// Deletes the leader leases that this node's controller-manager and scheduler hold. The holder's name is `NODE_UUID`

@@ -11,6 +11,7 @@ use crate::api_objects::ConfigMap;
 use crate::certificates::{DAY, UnixSeconds};
 use crate::cluster_records::objects::{ConfigMapData, NAMESPACE, format_time, read_resource_version};
 use crate::console_text::limit_text;
+use crate::health::Outcome;
 use crate::settings::{is_url, parse_seconds};
 
 pub const SECRET_PATH: &str = "/api/v1/namespaces/kubeboot-system/secrets/backup";
@@ -186,7 +187,7 @@ impl BackupStatus {
     }
 
     /// The check `backup` of `kubeboot status`.
-    pub fn check(&self, schedule: &BackupSchedule, now: UnixSeconds) -> Result<String, String> {
+    pub fn check(&self, schedule: &BackupSchedule, now: UnixSeconds) -> Outcome {
         let last = match self.last_backup.as_str() {
             "" => "no backup has been stored yet".to_owned(),
             name => format!("the last backup is {}", limit_text(name)),
@@ -194,12 +195,12 @@ impl BackupStatus {
         if self.is_paused {
             let fix =
                 "if this is no drill, kubectl -n kubeboot-system annotate --overwrite secret backup at=$(date +%s)";
-            Err(format!("backups are paused, because this cluster was restored from one. Fix: {fix}"))
+            Err(format!("backups are paused, because this cluster was restored from one. Fix: {fix}").into())
         } else if !self.problem.is_empty() {
             let fix = "correct the Secret kubeboot-system/backup or the storage. The backup is repeated every hour";
-            Err(format!("{}; {last}. Fix: {fix}", limit_text(&self.problem)))
+            Err(format!("{}; {last}. Fix: {fix}", limit_text(&self.problem)).into())
         } else if self.last_success > 0 && now.saturating_sub(self.last_success) > schedule.interval + 2 * RETRY_TIME {
-            Err(format!("{last}, and the next one is overdue. Fix: see kubeboot logs kubeboot-agent"))
+            Err(format!("{last}, and the next one is overdue. Fix: see kubeboot logs kubeboot-agent").into())
         } else {
             Ok(last)
         }

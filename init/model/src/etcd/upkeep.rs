@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::api_objects::api_types;
 use crate::etcd::EtcdRequest;
+use crate::health::Outcome;
 use crate::preflight::format_size;
 use crate::settings::programs::MIN_QUOTA;
 
@@ -80,18 +81,19 @@ impl MemberStatus {
     }
 
     /// Describes size and alarms for `kubeboot status`. An error has the fix.
-    pub fn check(&self) -> Result<String, String> {
+    pub fn check(&self) -> Outcome {
         let [used, size, quota] = [self.used, self.size, self.quota].map(format_size);
         let state = format!("{used} of data in a file of {size}; the quota is {quota}");
         let more_room = "a /var above 16 GiB on every control plane raises the quota";
         if self.is_corrupt {
             let fix = "replace the control plane that kubeboot logs names, or restore a snapshot (kubeboot etcd list)";
-            Err(format!("alarm CORRUPT: the data of etcd's members differs. Fix: {fix}"))
+            Err(format!("alarm CORRUPT: the data of etcd's members differs. Fix: {fix}").into())
         } else if self.is_full() {
             let fix = "delete objects with kubectl, and writes resume by themselves";
-            Err(format!("alarm NOSPACE: etcd accepts only reads and deletions; {state}. Fix: {fix}; {more_room}"))
+            Err(format!("alarm NOSPACE: etcd accepts only reads and deletions; {state}. Fix: {fix}; {more_room}")
+                .into())
         } else if self.used > self.percent_of_quota(80) {
-            Err(format!("etcd is nearly full: {state}. Fix: delete objects with kubectl; {more_room}"))
+            Err(format!("etcd is nearly full: {state}. Fix: delete objects with kubectl; {more_room}").into())
         } else {
             Ok(state)
         }

@@ -3,10 +3,8 @@
 use std::net::IpAddr;
 
 use serde::Serialize;
-use serde_json::Value;
 
-/// API path that lists the nodes with kubeadm's label for control planes.
-pub const PATH: &str = "/api/v1/nodes?labelSelector=node-role.kubernetes.io%2Fcontrol-plane";
+use crate::api_objects::Node;
 
 /// A control plane as its Node object describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -22,25 +20,11 @@ pub struct ControlPlane {
     pub since: String,
 }
 
-/// Parses the control planes in a NodeList.
-pub fn parse_control_planes(nodes: &Value) -> Vec<ControlPlane> {
-    let items = nodes.get("items").and_then(Value::as_array).into_iter().flatten();
-    items.filter_map(parse_node).collect()
-}
-
-fn parse_node(node: &Value) -> Option<ControlPlane> {
-    let find_by_type = |pointer: &str, expected: &str| {
-        let list = node.pointer(pointer).and_then(Value::as_array)?;
-        list.iter().find(|item| item.get("type").and_then(Value::as_str) == Some(expected))
-    };
-    let text = |value: Option<&Value>, field: &str| value?.get(field)?.as_str().map(str::to_owned);
-    let ready = find_by_type("/status/conditions", "Ready");
-    Some(ControlPlane {
-        name: node.pointer("/metadata/name")?.as_str()?.to_owned(),
-        address: text(find_by_type("/status/addresses", "InternalIP"), "address").and_then(|text| text.parse().ok()),
-        ready: text(ready, "status").as_deref() == Some("True"),
-        since: text(ready, "lastTransitionTime").unwrap_or_default(),
-    })
+impl ControlPlane {
+    pub fn from_node(node: &Node) -> Self {
+        let since = node.find_condition("Ready").map(|ready| ready.last_transition_time.clone()).unwrap_or_default();
+        ControlPlane { name: node.metadata.name.clone(), address: node.find_address(), ready: node.is_ready(), since }
+    }
 }
 
 /// Describes each lost control plane, with the exact commands that replace it. Empty if all are Ready.
@@ -69,9 +53,13 @@ pub fn describe_lost_control_planes(control_planes: &[ControlPlane]) -> Vec<Stri
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use crate::health::control_planes::*;
+
+    fn parse(node: Value) -> ControlPlane {
+        ControlPlane::from_node(&serde_json::from_value(node).unwrap())
+    }
 
     fn node(name: &str, ready: &str) -> Value {
         json!({
@@ -88,9 +76,7 @@ mod tests {
 
     #[test]
     fn lost_control_plane_is_listed_with_replacement_commands() {
-        let all = parse_control_planes(
-            &json!({"items": [node("cp-1", "Unknown"), node("cp-2", "True"), node("cp-3", "True")]}),
-        );
+        let all = [node("cp-1", "Unknown"), node("cp-2", "True"), node("cp-3", "True")].map(parse);
         insta::assert_snapshot!(describe_lost_control_planes(&all).join("\n"));
         assert_eq!(describe_lost_control_planes(&all[1..]), [""; 0]);
         let none_left = describe_lost_control_planes(&all[..1]).join("\n");
@@ -99,11 +85,10 @@ mod tests {
 
     #[test]
     fn node_without_status_is_not_ready() {
-        let control_planes = parse_control_planes(&json!({"items": [{"metadata": {"name": "new"}}]}));
+        let control_planes = [parse(json!({"metadata": {"name": "new"}}))];
         assert_eq!(
             control_planes,
             [ControlPlane { name: "new".into(), address: None, ready: false, since: String::new() }]
         );
-        assert!(parse_control_planes(&json!({})).is_empty());
     }
 }

@@ -11,11 +11,10 @@ pub mod network_policies;
 mod observed;
 pub mod upkeep;
 
-pub use observed::{
-    NodeCondition, ObservedNode, ObservedPod, ObservedState, has_ready_endpoint, parse_node, parse_pods, takes_pods,
-};
+pub use observed::{ObservedPod, ObservedState, has_ready_endpoint, observe_pods};
 use serde::{Deserialize, Serialize};
 
+use crate::api_objects::Condition;
 use crate::check::CheckId;
 
 /// What this node should report when it runs this release.
@@ -114,19 +113,20 @@ fn require<T>(observed: &Option<Result<T, Finding>>) -> Result<&T, Finding> {
 
 fn check_kubelet(expected: &ExpectedState, state: &ObservedState) -> Outcome {
     let node = require(&state.node)?;
-    if node.kubelet_version != expected.kubelet_version {
-        return Err(format!("expected kubelet {}, found {}", expected.kubelet_version, node.kubelet_version).into());
+    let info = &node.status.node_info;
+    if info.kubelet_version != expected.kubelet_version {
+        return Err(format!("expected kubelet {}, found {}", expected.kubelet_version, info.kubelet_version).into());
     }
-    if node.boot_id != expected.boot_id {
+    if info.boot_id != expected.boot_id {
         // etcd still has the node's state from before the machine went down, which is Ready in most cases.
         return Err(format!("the last report of {} is from before this boot", expected.node_name).into());
     }
-    match &node.ready {
+    match node.find_condition("Ready") {
         None => Err("the kubelet has not reported yet".into()),
-        Some(NodeCondition { status: true, .. }) => {
-            Ok(format!("{} is Ready, kubelet {}", expected.node_name, node.kubelet_version))
+        Some(ready) if ready.is_true() => {
+            Ok(format!("{} is Ready, kubelet {}", expected.node_name, info.kubelet_version))
         }
-        Some(NodeCondition { reason, message, .. }) => {
+        Some(Condition { reason, message, .. }) => {
             Err(format!("{} is not Ready: {reason}: {message}", expected.node_name).into())
         }
     }
@@ -175,13 +175,14 @@ fn check_system_pods(expected: &ExpectedState, state: &ObservedState) -> Outcome
 
 fn check_pod_network(state: &ObservedState) -> Outcome {
     let node = require(&state.node)?;
-    if node.pod_cidrs.is_empty() {
+    if node.spec.pod_cidrs.is_empty() {
         return Err("no pod network is assigned to the node yet".into());
     }
-    if let Some(NodeCondition { status: true, reason, message }) = &node.network_unavailable {
+    if let Some(Condition { reason, message, .. }) = node.find_condition("NetworkUnavailable").filter(|it| it.is_true())
+    {
         return Err(format!("NetworkUnavailable: {reason}: {message}").into());
     }
-    Ok(format!("pods get addresses of {}", node.pod_cidrs.join(", ")))
+    Ok(format!("pods get addresses of {}", node.spec.pod_cidrs.join(", ")))
 }
 
 #[cfg(test)]

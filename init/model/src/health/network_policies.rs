@@ -1,21 +1,10 @@
 //! The cluster's NetworkPolicy objects. Without the add-on `policies` nothing enforces them, and their authors
 //! must know.
 
-use serde_json::Value;
-
 /// API path that lists the policies. The limit bounds the size of the answer.
 pub const PATH: &str = "/apis/networking.k8s.io/v1/networkpolicies?limit=500";
 /// Maximum number of policies named in a message.
 const MAX_NAMES_SHOWN: usize = 5;
-
-/// Parses a NetworkPolicyList and returns `NAMESPACE/NAME` of each policy.
-pub fn parse_policy_names(list: &Value) -> Vec<String> {
-    let items = list.get("items").and_then(Value::as_array).into_iter().flatten();
-    let text = |item: &Value, pointer: &str| item.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
-    items
-        .filter_map(|item| Some(format!("{}/{}", text(item, "/metadata/namespace")?, text(item, "/metadata/name")?)))
-        .collect()
-}
 
 /// Tells the user which policies are not enforced. Empty if there are none.
 pub fn describe_unenforced(names: &[String]) -> Vec<String> {
@@ -32,18 +21,7 @@ pub fn describe_unenforced(names: &[String]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use crate::health::network_policies::*;
-
-    #[test]
-    fn policies_are_named_with_their_namespace() {
-        let item = |namespace: &str, name: &str| json!({"metadata": {"namespace": namespace, "name": name}});
-        let names =
-            parse_policy_names(&json!({"items": [item("default", "deny-all"), item("shop", "db"), {"metadata": {}}]}));
-        assert_eq!(names, ["default/deny-all", "shop/db"]);
-        assert!(parse_policy_names(&json!({"items": null})).is_empty(), "Go encodes an empty list as null");
-    }
 
     #[test]
     fn long_policy_list_is_shortened() {

@@ -1,7 +1,10 @@
 //! Each health check, passing and failing, on answers in the form that the Kubernetes API gives.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
+use crate::api_objects::{List, Node, Pod};
 use crate::health::*;
 
 const BOOT_ID: &str = "7d1c1e7e-7f3c-4a9e-9a53-0a51d8f1c001";
@@ -41,6 +44,14 @@ fn pod(name: &str, mirror: bool, ready: bool) -> Value {
         "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": status}],
             "containerStatuses": [{"name": "main", "containerID": format!("containerd://{name}"), "state": state}]},
     })
+}
+
+fn parse_node(node: &Value) -> Node {
+    serde_json::from_value(node.clone()).unwrap()
+}
+
+fn parse_pods(list: &Value, started_containers: &BTreeSet<String>) -> Vec<ObservedPod> {
+    observe_pods(&serde_json::from_value::<List<Pod>>(list.clone()).unwrap().items, started_containers)
 }
 
 /// Parses pods on a machine that has started their containers since this boot.

@@ -3,10 +3,11 @@
 
 use std::net::IpAddr;
 
+use crate::api_objects::Node;
 use crate::certificates::expiry::CertificateStatus;
 use crate::certificates::{DAY, UnixSeconds};
 use crate::facts::DiskSpace;
-use crate::health::{ObservedNode, ObservedPod, Outcome};
+use crate::health::{ObservedPod, Outcome};
 use crate::preflight::format_size;
 
 /// An authority with less time left is near its end.
@@ -72,12 +73,12 @@ pub fn check_addons(pods: &[ObservedPod]) -> Option<Outcome> {
 
 /// Checks that new pods get addresses which the cluster routes to this node. `cni_config` is what containerd made of
 /// its template, which it does once at each boot. `node` is none if the API has no Node of this name.
-pub fn check_registration(name: &str, node: Option<&ObservedNode>, cni_config: &str) -> Outcome {
+pub fn check_registration(name: &str, node: Option<&Node>, cni_config: &str) -> Outcome {
     let fix = format!("Fix: kubeboot node reboot {name} --without-drain");
     let Some(node) = node else {
         return Err(format!("the Node {name} was deleted, or lost in a restore. {fix}").into());
     };
-    match node.pod_cidrs.iter().find(|block| !cni_config.contains(&format!("\"{block}\""))) {
+    match node.spec.pod_cidrs.iter().find(|block| !cni_config.contains(&format!("\"{block}\""))) {
         Some(block) => {
             Err(format!("{name} was registered again with {block}, but its pods use the old block. {fix}").into())
         }
@@ -118,7 +119,8 @@ mod tests {
     #[test]
     fn deleted_node_and_another_block_need_a_reboot() {
         let config = r#"{"subnet": "10.244.1.0/24"}"#;
-        let with_block = |block: &str| ObservedNode { pod_cidrs: vec![block.into()], ..ObservedNode::default() };
+        let with_block =
+            |block: &str| serde_json::from_value::<Node>(serde_json::json!({"spec": {"podCIDRs": [block]}})).unwrap();
         assert!(check_registration("w", Some(&with_block("10.244.1.0/24")), config).is_ok());
         for node in [None, Some(&with_block("10.244.2.0/24"))] {
             assert!(check_registration("w", node, config).unwrap_err().ends_with("node reboot w --without-drain"));

@@ -96,8 +96,8 @@ pub fn count_node_blocks(settings: &crate::settings::Settings) -> Option<u64> {
 }
 
 /// Returns the patch that sets the pod CIDR of a cluster's first node. Returns none if the node has one already,
-/// or if it is not the only node: then another node may have that CIDR. `nodes` must contain at least
-/// two nodes if the cluster has that many.
+/// or if it is not the only node: then another node may have that CIDR. `nodes` must contain at least two nodes if the
+/// cluster has that many.
 pub fn build_first_node_cidr_patch(nodes: &[Node], node: &str, pods: &[Cidr]) -> Option<Value> {
     let [only_node] = nodes else { return None };
     let is_due = only_node.metadata.name == node && only_node.spec.pod_cidrs.is_empty();

@@ -27,8 +27,8 @@ impl PodReference {
     }
 }
 
-/// Returns the pods that must leave their node. Static pods, pods of a DaemonSet (which would start
-/// them there again) and finished pods stay.
+/// Returns the pods that must leave their node. Static pods, pods of a DaemonSet (which would start them there
+/// again) and finished pods stay.
 pub fn select_pods_to_evict(pods: &[Pod]) -> Vec<PodReference> {
     pods.iter().filter(|pod| needs_eviction(pod)).map(PodReference::new).collect()
 }

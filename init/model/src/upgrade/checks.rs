@@ -130,7 +130,8 @@ pub fn build_probe_pod(name: &str, settings: &Settings) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use crate::health::parse_pods;
+    use crate::api_objects::Pod;
+    use crate::health::observe_pods;
     use crate::upgrade::checks::*;
 
     #[test]
@@ -153,8 +154,8 @@ mod tests {
                 let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]});
                 json!({"metadata": {"name": name, "generateName": name[..name.len() - 1]}, "status": status})
             };
-            let pods = json!({"items": pods.iter().map(build_pod).collect::<Vec<_>>()});
-            check_workloads(&parse_pods(&pods, &BTreeSet::new()), None)
+            let pods = serde_json::from_value::<Vec<Pod>>(pods.iter().map(build_pod).collect()).unwrap();
+            check_workloads(&observe_pods(&pods, &BTreeSet::new()), None)
         };
         let before = observe(&[("broken-1", "False"), ("check-1", "True"), ("moved-1", "True")]);
         let baseline = before.into_iter().filter(|result| result.pass).map(|result| result.check).collect();
@@ -169,7 +170,11 @@ mod tests {
             let last = json!({"terminated": {"reason": reason, "finishedAt": "1970-01-02T00:00:00Z"}});
             let containers = json!([{"restartCount": restarts, "lastState": last}]);
             let status = json!({"conditions": [{"type": "Ready", "status": "True"}], "containerStatuses": containers});
-            check_workloads(&parse_pods(&json!({"items": [{"status": status}]}), &BTreeSet::new()), now)[0].pass
+            check_workloads(
+                &observe_pods(&[serde_json::from_value(json!({"status": status})).unwrap()], &BTreeSet::new()),
+                now,
+            )[0]
+            .pass
         };
         assert!(!passes(2, "Error", Some(86_420)));
         assert!(passes(2, "Error", Some(87_000)) && passes(2, "Error", None) && passes(1, "Error", Some(86_420)));

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
+use crate::api_objects::Node;
 use crate::console_text::replace_control_characters;
-use crate::health::ObservedNode;
 
 /// What the screen says about a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,10 +43,10 @@ impl ScreenHeader<'_> {
 }
 
 /// Returns why a Node is not Ready in the boot with this id; none if it is.
-pub fn find_node_problem(node: Option<&ObservedNode>, boot_id: &str) -> Option<String> {
-    match node.filter(|node| node.boot_id == boot_id).and_then(|node| node.ready.as_ref()) {
+pub fn find_node_problem(node: Option<&Node>, boot_id: &str) -> Option<String> {
+    match node.filter(|node| node.status.node_info.boot_id == boot_id).and_then(|node| node.find_condition("Ready")) {
         None => Some("the kubelet has not reported yet".to_owned()),
-        Some(ready) => (!ready.status).then(|| ready.message.clone()),
+        Some(ready) => (!ready.is_true()).then(|| ready.message.clone()),
     }
 }
 
@@ -55,13 +55,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::health::parse_node;
 
     #[test]
     fn only_a_report_of_this_boot_makes_the_node_ready() {
         let find = |status: &str, boot_id| {
             let ready = json!({"type": "Ready", "status": status, "message": "no network"});
-            let node = parse_node(&json!({"status": {"nodeInfo": {"bootID": "b"}, "conditions": [ready]}}));
+            let node = serde_json::from_value(json!({"status": {"nodeInfo": {"bootID": "b"}, "conditions": [ready]}}))
+                .unwrap();
             find_node_problem(Some(&node), boot_id)
         };
         assert_eq!(find("True", "b"), None);

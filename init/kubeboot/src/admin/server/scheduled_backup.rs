@@ -5,6 +5,7 @@ use std::sync::Arc;
 use model::api_objects::{ConfigMap, Object};
 use model::certificates::UnixSeconds;
 use model::etcd::backup_schedule::{BackupSchedule, BackupStatus, SECRET_PATH, STATUS_PATH};
+use model::health::Outcome;
 use model::paths;
 use protocol::admin::key_line::collect_settings_keys;
 use protocol::admin::maintenance::is_recipient;
@@ -100,10 +101,10 @@ fn write_status(api: &ApiClient, status: &BackupStatus) -> Result<Option<BackupS
 }
 
 /// Returns none if no backups are scheduled, or if that can't be found out.
-pub fn check_backups(root: &SystemRoot, this_node: &ThisNode, now: UnixSeconds) -> Option<Result<String, String>> {
+pub fn check_backups(root: &SystemRoot, this_node: &ThisNode, now: UnixSeconds) -> Option<Outcome> {
     let api = this_node.api_client(root).ok()?;
     Some(match BackupSchedule::parse(&api.read_optional(SECRET_PATH).ok()??, is_recipient) {
         Ok(schedule) => read_status(&api).ok()?.check(&schedule, now),
-        Err(error) => Err(format!("{error}. Fix: correct that Secret")),
+        Err(error) => Err(format!("{error}. Fix: correct that Secret").into()),
     })
 }

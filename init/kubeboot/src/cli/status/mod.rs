@@ -4,12 +4,13 @@ mod metrics;
 mod text;
 mod upkeep;
 
+use model::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH, Object};
 use model::certificates::expiry::CertificateStatus;
 use model::check::CheckId;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::view::summarize_upgrade;
 use model::exit::Exit;
-use model::health::control_planes::{self, ControlPlane};
+use model::health::control_planes::ControlPlane;
 use model::health::{self, HealthCheckResult, network_policies};
 use model::kubernetes::addons::{describe_newer_addons, policies};
 use model::paths;
@@ -229,10 +230,10 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         Err(error) => status.problems.push(error.to_string()),
     }
     // A silent API server is not queried again: that takes long, and the health checks already report it.
-    let query = |path: &str| (!is_api_silent).then(|| this_node.api_client(root).and_then(|api| api.get(path)));
-    let nodes = query(control_planes::PATH);
-    match nodes {
-        Some(Ok(nodes)) => status.control_planes = control_planes::parse_control_planes(&nodes),
+    let connect = || (!is_api_silent).then(|| this_node.api_client(root));
+    let query = |path: &str| connect().map(|api| api?.get(path));
+    match connect().map(|api| api?.list(&format!("{NODES_PATH}?labelSelector={CONTROL_PLANE_LABEL}"))) {
+        Some(Ok(nodes)) => status.control_planes = nodes.iter().map(ControlPlane::from_node).collect(),
         Some(Err(error)) => status.problems.push(format!("the cluster's control planes are not known: {error}")),
         None => {
             status.problems.push("the cluster's control planes are not known: no API server answers".to_owned());
@@ -251,8 +252,10 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
     // With `NetworkBackend::None` the user installs a network plugin, which may enforce the policies.
     let is_enforced = || query(policies::DAEMON_SET_PATH).is_some_and(|answer| answer.is_ok());
     if this_node.is_control_plane() && this_node.settings.network.backend != NetworkBackend::None && !is_enforced() {
-        match query(network_policies::PATH) {
-            Some(Ok(policies)) => status.unenforced_network_policies = network_policies::parse_policy_names(&policies),
+        match connect().map(|api| api?.list::<Object>(network_policies::PATH)) {
+            Some(Ok(policies)) => {
+                status.unenforced_network_policies = policies.iter().map(|it| it.metadata.format_full_name()).collect()
+            }
             Some(Err(error)) => status.problems.push(format!("the NetworkPolicies are not known: {error}")),
             None => {}
         }

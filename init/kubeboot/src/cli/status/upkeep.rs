@@ -3,7 +3,7 @@
 use model::certificates::UnixSeconds;
 use model::certificates::expiry::CertificateStatus;
 use model::check::CheckId;
-use model::health::{HealthCheckResult, Outcome, parse_node, upkeep};
+use model::health::{HealthCheckResult, Outcome, upkeep};
 use model::kubernetes::containerd::{CNI_CONFIG_DIR, CNI_CONFIG_NAME};
 use model::kubernetes::select_loopback_address;
 
@@ -46,12 +46,12 @@ fn name_outcome(check: CheckId, outcome: Option<Result<String, impl ToString>>) 
 
 fn check_etcd(root: &SystemRoot, this_node: &ThisNode) -> Option<Outcome> {
     let url = format_client_url(select_loopback_address(this_node.node.address));
-    Some(EtcdClient::new(root, &url).and_then(|client| client.read_status_quickly()).ok()?.check().map_err(Into::into))
+    Some(EtcdClient::new(root, &url).and_then(|client| client.read_status_quickly()).ok()?.check())
 }
 
 fn check_registration(root: &SystemRoot, this_node: &ThisNode) -> Option<Outcome> {
     let file = root.path(CNI_CONFIG_DIR).join(CNI_CONFIG_NAME);
     let (config, name) = (files::read_optional(&file).ok()??, &this_node.node.name);
-    let node = this_node.api_client(root).ok()?.get_optional(&format!("/api/v1/nodes/{name}")).ok()?;
-    Some(upkeep::check_registration(name, node.as_ref().map(parse_node).as_ref(), &String::from_utf8_lossy(&config)))
+    let node = this_node.api_client(root).ok()?.read_node(name).ok()?;
+    Some(upkeep::check_registration(name, node.as_ref(), &String::from_utf8_lossy(&config)))
 }

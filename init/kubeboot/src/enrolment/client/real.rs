@@ -155,7 +155,7 @@ fn worker_joins_and_has_only_the_permissions_of_its_agent() {
     });
     assert_eq!(api_servers.unwrap(), Some(ApiEndpoints::new(servers)));
     assert!(api.watch(&WatchTarget::api_servers(), || ControlFlow::Break(())).unwrap().is_break());
-    assert!(reconcile::check_node_ready(&api, "w-1", "boot").unwrap().is_err());
+    assert!(reconcile::check_node_ready(&api, "w-1", "boot").unwrap_err().starts_with("the kubelet has not"));
     api.get("/api/v1/namespaces/kube-system/pods?fieldSelector=spec.nodeName%3Dw-1").unwrap();
     for forbidden in
         ["/api/v1/secrets", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", "/api/v1/configmaps"]

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use model::api_objects::{Pod, api_types};
-use model::health::HealthCheckResult;
+use model::health::{HealthCheckResult, Outcome};
 use model::kubernetes::API_PORT;
 use model::kubernetes::kubeconfig::KUBELET_PATH;
 use model::paths;
@@ -30,8 +30,11 @@ use crate::sys::{files, http, process};
 const KUBELET_PORT: u16 = 10250;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn build_result(check: String, result: Result<Result<String, String>, HostError>) -> HealthCheckResult {
-    HealthCheckResult::new(check, result.unwrap_or_else(|error| Err(error.to_string())))
+fn build_result(check: String, result: Result<Result<String, impl ToString>, HostError>) -> HealthCheckResult {
+    match result {
+        Ok(outcome) => HealthCheckResult::new(check, outcome),
+        Err(error) => HealthCheckResult::new(check, Err(error)),
+    }
 }
 
 /// Checks mirrors, proxies and logins. containerd passes over a dead mirror, and no health check pulls an image.
@@ -47,11 +50,12 @@ pub fn check_servers(root: &SystemRoot, settings: &Settings) -> Vec<HealthCheckR
     proxies.chain(mirrors).chain(logins).collect()
 }
 
-fn check_proxy(url: &str) -> Result<Result<String, String>, HostError> {
+fn check_proxy(url: &str) -> Result<Outcome, HostError> {
     let url = reqwest::Url::parse(url).map_err(HostError::unexpected)?;
     let server = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
     let results: Vec<_> = server.to_socket_addrs()?.take(4).map(check_port).collect();
-    Ok(results.into_iter().min_by_key(Result::is_err).unwrap_or_else(|| Err("it has no address".to_owned())))
+    let best = results.into_iter().min_by_key(Result::is_err);
+    Ok(best.map_or_else(|| Err("it has no address".into()), |result| result.map_err(|error| error.to_string().into())))
 }
 
 /// Asks the kernel, the kubelet and the API server about the node's settings.
@@ -83,7 +87,7 @@ pub fn check_effects(root: &SystemRoot, this_node: &ThisNode) -> Vec<HealthCheck
 }
 
 /// A module that is built into the kernel, or that has another name than its alias, may have no folder.
-fn check_module(root: &SystemRoot, name: &str) -> Result<Result<String, String>, HostError> {
+fn check_module(root: &SystemRoot, name: &str) -> Result<Outcome, HostError> {
     let is_loaded = files::exists(&root.path("/sys/module").join(name.replace('-', "_")))
         || process::capture_output("modprobe", &["--dry-run", "--first-time", name], TIMEOUT)?
             .stderr
@@ -91,22 +95,22 @@ fn check_module(root: &SystemRoot, name: &str) -> Result<Result<String, String>,
     Ok(if is_loaded {
         Ok("it is loaded".to_owned())
     } else {
-        Err("the image has no such module, or it does not load".to_owned())
+        Err("the image has no such module, or it does not load".into())
     })
 }
 
-fn check_kubelet(root: &SystemRoot, this_node: &ThisNode) -> Result<Result<String, String>, HostError> {
+fn check_kubelet(root: &SystemRoot, this_node: &ThisNode) -> Result<Outcome, HostError> {
     let authority = std::fs::read(root.path(paths::PKI).join("kubelet-serving-ca.crt"))?;
     let address = SocketAddr::new(this_node.node.address, KUBELET_PORT);
     api_types! { struct Configz { kubeletconfig: Value } }
     let reported: Configz = ApiClient::for_kubelet(&root.path(KUBELET_PATH), address, &authority)?.read("/configz")?;
     let wanted = list_reported_fields(&this_node.settings);
     let difference = find_ineffective_field("the kubelet's config", &wanted, &reported.kubeletconfig);
-    Ok(difference.map_or(Ok("the kubelet reports every field".to_owned()), Err))
+    Ok(difference.map_or(Ok("the kubelet reports every field".to_owned()), |found| Err(found.into())))
 }
 
 /// The API server loads its certificate again by itself.
-fn check_api_certificate(root: &SystemRoot, this_node: &ThisNode) -> Result<Result<String, String>, HostError> {
+fn check_api_certificate(root: &SystemRoot, this_node: &ThisNode) -> Result<Outcome, HostError> {
     let read =
         |name: &str| CertificateDer::from_pem_file(root.path(paths::PKI).join(name)).map_err(HostError::unexpected);
     let mut roots = RootCertStore::empty();
@@ -117,7 +121,7 @@ fn check_api_certificate(root: &SystemRoot, this_node: &ThisNode) -> Result<Resu
     let response = client.build().and_then(|client| client.get(url).send()).map_err(http::extract_cause)?;
     Ok(match response.extensions().get().and_then(TlsInfo::peer_certificate) == Some(&read("apiserver.crt")?) {
         true => Ok("the API server has the certificate with these names".to_owned()),
-        false => Err("the API server still has its previous certificate".to_owned()),
+        false => Err("the API server still has its previous certificate".into()),
     })
 }
 

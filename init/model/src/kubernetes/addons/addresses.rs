@@ -98,7 +98,6 @@ fn build_speaker() -> Vec<Value> {
     in_cluster.push(build_rule(GROUP, &["servicel2statuses", "servicel2statuses/status"], ALL));
     in_namespace.push(build_rule(GROUP, &["servicebgpstatuses", "servicebgpstatuses/status"], ALL));
     // Without this, a speaker listens on the interface of every pod.
-
     let interfaces = ["^lo$", "^veth", "^cni", "^flannel", "^cali", "^cilium", "^lxc", "^tunl", "^nodelocaldns"];
     let data = json!({"excludel2.yaml": json!({"announcedInterfacesToExclude": interfaces}).to_string()});
     let config_map = workload.build_object("v1", "ConfigMap", &json!({"data": data}));

@@ -3,8 +3,7 @@
 
 use serde_json::Value;
 
-use crate::api_objects::api_types;
-use crate::api_objects::{CONTROL_PLANE_LABEL, Node, Object, Pod};
+use crate::api_objects::{CONTROL_PLANE_LABEL, Node, Object, Pod, api_types};
 use crate::kubernetes::addons::coredns::NAME;
 
 pub const DEPLOYMENT_PATH: &str = "/apis/apps/v1/namespaces/kube-system/deployments/coredns";
@@ -28,16 +27,11 @@ api_types! {
 /// Takes the replicas and resources out of `wanted` that another field manager than `own` has set in `existing`. A
 /// forced server-side apply would set them back.
 pub fn leave_out_admins_fields(wanted: &mut Value, existing: &Object<FieldOwners>, own: &str) {
+    let (entries, container) = (&existing.metadata.managed_fields, format!("k:{{\"name\":\"{NAME}\"}}"));
     for (parent, name) in ADMINS_FIELDS {
         // FieldsV1 writes a field as `f:NAME`, and an item of a list as `k:` with its key.
-        let managed =
-            format!("{parent}/{name}").replace('/', "/f:").replace("f:0", &format!("k:{{\"name\":\"{NAME}\"}}"));
-        if existing
-            .metadata
-            .managed_fields
-            .iter()
-            .any(|it| it.manager != own && it.fields_v1.pointer(&managed).is_some())
-        {
+        let managed = format!("{parent}/{name}").replace('/', "/f:").replace("f:0", &container);
+        if entries.iter().any(|entry| entry.manager != own && entry.fields_v1.pointer(&managed).is_some()) {
             wanted.pointer_mut(parent).and_then(Value::as_object_mut).and_then(|fields| fields.remove(name));
         }
     }
