@@ -43,12 +43,15 @@ pub struct NodeReport {
     pub files: Vec<Digest>,
     /// The number of the node's lease, and how far its step is.
     pub lease: Option<(u64, StepProgress)>,
-    /// Whether the node's kubeboot takes a release with etcd's next minor version. That of 0dd3f56 does not.
+    /// Whether the node's kubeboot takes a release with etcd's next minor version. 0.1.0-beta does not.
     #[serde(default)]
     pub takes_next_etcd: bool,
     /// None if the node's kubeboot does not know the cluster's settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<SettingsReport>,
+    /// The version of the node's kubeboot, since 0.2.0. Every agent replaces the whole report when it starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubeboot: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +86,13 @@ impl NodeReport {
             lease: None,
             takes_next_etcd: true,
             settings: None,
+            kubeboot: Some(env!("CARGO_PKG_VERSION").to_owned()),
         })
+    }
+
+    /// Names the version of the node's kubeboot, also if that reports none (`docs/older-clusters.md`).
+    pub fn name_kubeboot_version(&self) -> &str {
+        self.kubeboot.as_deref().unwrap_or(if self.takes_next_etcd { "0.1.0" } else { "0.1.0-beta" })
     }
 }
 

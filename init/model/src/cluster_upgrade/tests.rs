@@ -50,6 +50,7 @@ fn build_report(is_control_plane: bool, version: ReleaseVersion) -> NodeReport {
         lease: None,
         takes_next_etcd: true,
         settings: None,
+        kubeboot: None,
     }
 }
 
@@ -141,6 +142,23 @@ impl Cluster {
     fn show(&self) -> String {
         ClusterUpgradeView::new(&self.object, &self.nodes, "cp0", self.now).render()
     }
+}
+
+#[test]
+fn each_node_has_the_version_that_its_report_shows() {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.report(0).kubeboot = Some("0.2.0".to_owned());
+    cluster.report(2).takes_next_etcd = false;
+    cluster.nodes[3].report = None;
+    let mut view = ClusterUpgradeView::new(&cluster.object, &cluster.nodes[..4], "cp0", 0);
+    let text = view.render_versions();
+    let versions: Vec<_> = text.lines().filter_map(|line| line.rsplit(' ').next()).collect();
+    assert_eq!(versions, ["KUBEBOOT", "0.2.0", "0.1.0", "0.1.0-beta", "?"]);
+
+    // An older node answers without the field, whatever the others run.
+    view.nodes.iter_mut().for_each(|node| node.kubeboot = None);
+    let text = view.render_versions();
+    assert!(text.matches("os-1  ?").count() == 3 && text.contains("The node that answers has kubeboot"), "{text}");
 }
 
 #[test]

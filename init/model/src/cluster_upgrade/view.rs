@@ -39,6 +39,8 @@ pub struct NodeView {
     pub name: String,
     pub address: Option<IpAddr>,
     pub is_control_plane: bool,
+    /// None if the node has not reported, or if the node that answers is older than 0.2.0.
+    pub kubeboot: Option<String>,
     pub release: Option<ReleaseVersion>,
     pub os_image: Option<TargetVersion>,
     pub holds_lease: bool,
@@ -67,16 +69,19 @@ impl ClusterUpgradeView {
 
     /// Formats the summary and the nodes.
     pub fn render(&self) -> String {
-        let format_row = |node: &NodeView| {
-            let role = if node.is_control_plane { "control-plane" } else { "worker" };
-            let [release, os_image] = [node.release.map(TargetVersion::Release), node.os_image]
-                .map(|version| version.map_or("?".to_owned(), String::from));
-            [node.name.clone(), role.to_owned(), release, os_image, node.progress.clone()]
-        };
-        let mut text = render_table(["NODE", "ROLE", "RELEASE", "OS", "PROGRESS"], self.nodes.iter().map(format_row));
+        let rows = self.nodes.iter().map(|node| node.format_row(&node.progress));
+        let mut text = render_table(["NODE", "ROLE", "RELEASE", "OS", "PROGRESS"], rows);
         text.extend(self.summary.iter().map(|line| format!("{line}\n")));
         text.extend(self.waits_for.iter().map(|reason| format!("No further node begins, because {reason}\n")));
         text
+    }
+
+    /// Formats what each node runs, for `kubeboot status --cluster`.
+    pub fn render_versions(&self) -> String {
+        let rows = self.nodes.iter().map(|node| node.format_row(node.kubeboot.as_deref().unwrap_or("?")));
+        let is_from_older_node = self.nodes.iter().any(|node| node.release.is_some() && node.kubeboot.is_none());
+        let note = "The node that answers has kubeboot 0.1.0 or older, which does not tell the nodes' versions.\n";
+        render_table(["NODE", "ROLE", "RELEASE", "OS", "KUBEBOOT"], rows) + if is_from_older_node { note } else { "" }
     }
 
     /// Formats the settings and the records.
@@ -85,6 +90,15 @@ impl ClusterUpgradeView {
         let settings = self.config.iter().map(|(key, value)| format!("  {key}={value}\n")).collect();
         let sections = [("HISTORY", list(&self.history)), ("OVERRIDES", list(&self.overrides)), ("SETTINGS", settings)];
         sections.iter().filter(|(_, text)| !text.is_empty()).map(|(title, text)| format!("{title}\n{text}\n")).collect()
+    }
+}
+
+impl NodeView {
+    fn format_row(&self, last_cell: &str) -> [String; 5] {
+        let role = if self.is_control_plane { "control-plane" } else { "worker" };
+        let [release, os_image] = [self.release.map(TargetVersion::Release), self.os_image]
+            .map(|version| version.map_or("?".to_owned(), String::from));
+        [self.name.clone(), role.to_owned(), release, os_image, last_cell.to_owned()]
     }
 }
 
@@ -116,6 +130,7 @@ pub(super) fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeVie
         name: node.name.clone(),
         address: node.address,
         is_control_plane: node.is_control_plane,
+        kubeboot: node.report.as_ref().map(|report| limit_text(report.name_kubeboot_version())),
         release: node.report.as_ref().map(|report| report.version),
         os_image: node.report.as_ref().map(|report| report.os_image.version()),
         holds_lease: lease.is_some(),

@@ -5,8 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::hash_file;
+use model::cluster_upgrade::report::REPORT_ANNOTATION;
 use model::token::NodeRole;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::kubectl::Kubectl;
 use crate::machine::network::TestNetwork;
@@ -18,6 +19,7 @@ use crate::scenarios::join::{FOUNDER, build_joining_spec};
 use crate::scenarios::upgrade::addons::{POOL, workloads};
 use crate::scenarios::upgrade::backup::{attach_backup, create_backup, create_secret};
 use crate::scenarios::upgrade::cluster::{UpgradeCluster, await_healthy, check_order};
+use crate::scenarios::upgrade::day_two::await_output;
 use crate::scenarios::upgrade::good_releases::check_requests;
 use crate::scenarios::upgrade::settings::{self, CRASHING_KUBELET, Mirror};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
@@ -84,10 +86,16 @@ pub(super) fn check_upgrade_and_rollback(env: &mut TestEnvironment, commit: &str
 
     cluster.client.program.clone_from(&new);
     (0..2).try_for_each(|index| check_inspections(&cluster.client, index, &cluster.key))?;
+    let version = env!("CARGO_PKG_VERSION");
+    await_output(cluster, 0, &["status"], &format!("kubeboot    {version}"))?;
+    await_versions(cluster, &json!(version))?;
     let mirror = Mirror::start(cluster.env)?;
     check_settings(cluster, &pool, &mirror).context("settings after the upgrade")?;
     let output = cluster.run_on_founder(&["rollback", "--cluster", "--wait"], 0, &["is rolled back"])?;
     check_order(&output, &[(&[WORKER, FOUNDER], "roll-back")])?;
+    if has_commit(commit) {
+        await_versions(cluster, &Value::Null).context("after the rollback")?;
+    }
     if is_beta {
         cluster.run_on_founder(&["plan"], 2, &["too old for plan"])?;
     }
@@ -106,6 +114,23 @@ fn check_live_upgrade(cluster: &mut UpgradeCluster, release: &str, new: &Path) -
     let after = cluster.describe_pods(true)?;
     ensure!(after == pods, "a container restarted, or a pod was not ready: {pods} became {after}");
     check_requests(cluster, start.elapsed().as_secs_f64())
+}
+
+/// Waits until both nodes have this version of kubeboot, in `status --cluster` and in their reports. An old control plane
+/// would hide a stale one from the former.
+fn await_versions(cluster: &UpgradeCluster, expected: &Value) -> Result<()> {
+    let check = || -> Result<()> {
+        let status: Value = cluster.client.run_ok(&cluster.key, &["status", "--cluster", "--output=json"])?.parse()?;
+        for name in [FOUNDER, WORKER] {
+            let listed = status["nodes"].as_array().into_iter().flatten().find(|node| node["name"] == name);
+            ensure!(listed.is_some_and(|node| node["kubeboot"] == *expected), "status --cluster answered: {status}");
+            let node = cluster.kubectl.get(&["node", name])?;
+            let report: Value = node["metadata"]["annotations"][REPORT_ANNOTATION].as_str().unwrap_or("").parse()?;
+            ensure!(report["kubeboot"] == *expected, "{name} reports {report}");
+        }
+        Ok(())
+    };
+    await_condition(&format!("the nodes' version to be {expected}"), || PollOutcome::from_result(check()))
 }
 
 /// `pool` is the line of that setting, or empty.

@@ -8,7 +8,7 @@ use model::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH, Object};
 use model::certificates::expiry::CertificateStatus;
 use model::check::CheckId;
 use model::cluster_upgrade::object::UpgradeObject;
-use model::cluster_upgrade::view::summarize_upgrade;
+use model::cluster_upgrade::view::{ClusterUpgradeView, summarize_upgrade};
 use model::exit::Exit;
 use model::health::control_planes::ControlPlane;
 use model::health::{self, HealthCheckResult, network_policies};
@@ -21,9 +21,10 @@ use model::token::compute_fingerprint;
 use model::upgrade::status::UpgradeProgress;
 use protocol::admin::AdminRequest;
 use protocol::admin::known_clusters::format_fingerprint;
+use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::balancer::BalancerView;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::init::BOOT_UNIT;
 use crate::cli::target::{RequestScope, Target};
@@ -39,7 +40,7 @@ use crate::{node, renewal};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  kubeboot status\n  kubeboot --node 10.0.0.10 status\n  kubeboot status --why\n  kubeboot status --output json | jq .checks\n\n\
+    after_help = "Examples:\n  kubeboot status\n  kubeboot --node 10.0.0.10 status\n  kubeboot --node 10.0.0.10 status --cluster\n  kubeboot status --why\n  kubeboot status --output json | jq .checks\n\n\
     Exit status: 0 when every check passes, 1 when one does not or the role is not set up, 4 when stored state is damaged,\n\
     6 when the machine has no role yet."
 )]
@@ -47,6 +48,9 @@ pub struct Args {
     /// Also show where each setting came from, and the history and verdicts of releases
     #[arg(long)]
     why: bool,
+    /// List every node of the cluster instead, with its release, its OS image and its version of kubeboot
+    #[arg(long, conflicts_with_all = ["why", "metrics"])]
+    cluster: bool,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
@@ -76,6 +80,8 @@ enum MachineState {
 #[serde(rename_all = "kebab-case")]
 struct Status {
     state: MachineState,
+    /// The version of this program.
+    kubeboot: &'static str,
     /// The active release; `None` before `kubeboot slot` has mounted one.
     release: Option<ActiveRelease>,
     /// The slot table; `None` if it is damaged.
@@ -127,6 +133,12 @@ struct NodeStatus {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
+    if args.cluster {
+        let printed = target.call(MaintenanceRequest::UpgradeStatus {}).and_then(|view: ClusterUpgradeView| {
+            output::print_result(args.output, &json!({"nodes": view.nodes}), &view.render_versions())
+        });
+        return output::finish_command("status", args.output, printed.map(|()| Exit::Success));
+    }
     if target.node().is_some() {
         let request = AdminRequest::Status { why: args.why, json: args.output == OutputFormat::Json };
         return output::finish_command(
@@ -158,6 +170,7 @@ fn choose_exit_code(status: &Status) -> Exit {
 fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
     let mut status = Status {
         state: MachineState::NoRole,
+        kubeboot: env!("CARGO_PKG_VERSION"),
         release: node::read_active_release(root).ok(),
         slots: None,
         upgrade: supervisor_channel::read_progress(root),
@@ -280,8 +293,6 @@ fn read_file(root: &SystemRoot, path: &str) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use crate::cli::status::*;
 
     #[test]

@@ -102,6 +102,7 @@ fn format_summary(status: &Status) -> String {
             format!("{} from {} ({}), boot {}", release.version, release.location, release.reason, release.boot_count),
         ));
     }
+    lines.push(("kubeboot", status.kubeboot.to_owned()));
     lines.iter().map(|(name, value)| format!("{name:<11} {value}\n")).collect()
 }
 
@@ -213,6 +214,7 @@ mod tests {
         let status = Status {
             cluster_upgrade: Vec::new(),
             state: MachineState::Node,
+            kubeboot: "0.2.0",
             release: Some(active_release()),
             slots: Some(slots),
             upgrade: UpgradeProgress {
@@ -292,6 +294,7 @@ mod tests {
             upgrade: UpgradeProgress::default(),
             cluster_upgrade: Vec::new(),
             state,
+            kubeboot: "0.2.0",
             release: None,
             slots: Some(Slots::default()),
             node: None,
