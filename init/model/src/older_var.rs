@@ -28,7 +28,7 @@ pub fn find_older_record(read: impl Fn(&str) -> Option<Vec<u8>>) -> Option<Strin
 /// Builds the report for an older `/var`. `evidence` says what shows its age.
 pub fn build_report(evidence: &str) -> ErrorReport {
     ErrorReport {
-        summary: "This machine's state (/var) was written by an older kubeboot".to_owned(),
+        summary: "This machine's state (/var) was written by an older kubeboot, 0.1.0-alpha".to_owned(),
         reasons: vec![evidence.to_owned()],
         state: "This kubeboot does not run on it, and has changed none of its files.".to_owned(),
         fix: vec![

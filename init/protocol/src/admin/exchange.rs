@@ -158,7 +158,7 @@ pub fn explain_older_node(request: &AdminRequest, error: RequestError) -> Reques
         AdminRequest::Maintenance(MaintenanceRequest::Settings { .. }) => ("settings", "all nodes with --cluster"),
         _ => return error,
     };
-    let reason = format!("the node's release is too old for {command} with --node");
+    let reason = format!("the node's release is too old for {command} with --node (kubeboot 0.1.0-beta)");
     let fix = format!("upgrade the node (kubeboot upgrade), or {other_way}.");
     RequestError::new(Exit::BadInput, request.failure_summary(), reason, &fix)
 }

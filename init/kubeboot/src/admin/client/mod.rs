@@ -283,7 +283,7 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
         error.why.push(format!("the last key that was tried is {}", identity.fingerprint()));
     }
     if is_rsa && matches!(retry, Retry::NextKey) {
-        error.why.push("it is an RSA key, which a node with an older kubeboot does not accept".to_owned());
+        error.why.push("it is an RSA key, which a node with kubeboot 0.1.0-beta does not accept".to_owned());
     }
     ConnectionError { error, retry }
 }
