@@ -15,9 +15,10 @@ use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::signing_keys::KeyLocation;
+use crate::cache::key_location::KeyLocation;
 
 mod digest;
+pub(crate) mod key_location;
 
 /// Name of the stamp file in an entry. An entry without one was not finished. The file's modification time is the time
 /// at which the entry was last used.

@@ -13,7 +13,7 @@ use crate::cache::Cache;
 use crate::command::run_command;
 use crate::export::copy_disk;
 use crate::image::{ImageOptions, OsImage, copy_tree, install_file};
-use crate::release::os_image::extract_files;
+use crate::os_upgrade::extract_files;
 use crate::tools_tree::ToolsTree;
 use crate::{bios_notice, find_repository_root, pe};
 

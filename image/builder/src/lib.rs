@@ -23,6 +23,7 @@ pub mod image;
 pub mod installer;
 pub mod kubeboot_binary;
 pub mod oci;
+pub mod os_upgrade;
 pub mod parallel;
 pub mod pe;
 pub mod progress;

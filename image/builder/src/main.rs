@@ -19,11 +19,10 @@ use image_builder::host::{parse_output_path, require_root};
 use image_builder::image::{self, ImageOptions, OsImage, Platform};
 use image_builder::installer::{InstallerFormat, write_installer};
 use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
+use image_builder::os_upgrade::pack_os_image;
 use image_builder::parallel::build_programs;
 use image_builder::progress::{Progress, announce_work};
-use image_builder::release::{
-    ReleaseInputs, build_release, pack_os_image, read_clock, render_size_table, write_channel_index,
-};
+use image_builder::release::{ReleaseInputs, build_release, read_clock, render_size_table, write_channel_index};
 use image_builder::sbom::{DebianPackages, list_release_packages, write_sbom};
 use image_builder::secure_boot::SecureBootKey;
 use image_builder::signing_keys::{SigningKeyName, SigningKeyStore};

@@ -10,13 +10,12 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
-pub use location::KeyLocation;
-use location::{FOLDER_VARIABLE, SECRET_FILE_VARIABLE};
 use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
 use model::release::signature::{KeyId, PublicSigningKey};
 use zeroize::Zeroizing;
 
 use crate::cache::Cache;
+use crate::cache::key_location::{FOLDER_VARIABLE, KeyLocation, SECRET_FILE_VARIABLE};
 
 /// The names of the two key pairs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]

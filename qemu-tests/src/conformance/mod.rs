@@ -13,19 +13,16 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use image_builder::cache::Cache;
 use image_builder::components::build_conformance_tests;
-use outage_monitor::OutageMonitor;
-use suite::{ConformanceSuite, TestOutcome, TestSelection};
 
+use crate::conformance_suite::{ConformanceSuite, TestOutcome, TestSelection};
 use crate::lab::Lab;
 use crate::machine::Machine;
 use crate::oci::registry::Registry;
+use crate::outage_monitor::OutageMonitor;
 use crate::scenario::{ONE_MACHINE, READY_TIMEOUT, ReadyMachine, Requirements, TestEnvironment, stop_machines};
 use crate::scenarios::join::{ClusterTokens, FOUNDER, WORKER, await_node_ready, build_founder_spec, build_worker_spec};
 
 mod images;
-pub(crate) mod outage_monitor;
-pub mod sample;
-mod suite;
 
 /// Conformance tests of one Kubernetes special interest group (SIG), or of all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -10,7 +10,7 @@ use model::token::{NodeRole, Seed};
 use serde_json::{Value, json};
 
 use super::{attacks, workload};
-use crate::conformance;
+use crate::conformance_suite;
 use crate::kubectl::Kubectl;
 use crate::machine::network::TestNetwork;
 use crate::machine::{Machine, MachineSpec, Volume, report_channel};
@@ -39,7 +39,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "A founder and a worker pass a sample of the conformance tests",
         requirements: Requirements { machine_count: 2, conformance_tests: true, ..ONE_MACHINE },
         schedule: Schedule::Extra(7),
-        run: |env| check_on_two_nodes(env, conformance::sample::run_sample),
+        run: |env| check_on_two_nodes(env, conformance_suite::sample::run_sample),
     },
     Scenario {
         name: "A cluster that was off until all node certificates expired recovers by itself",

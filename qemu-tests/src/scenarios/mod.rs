@@ -98,6 +98,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/model/src/revision",
             "init/kubeboot/src/reconfigure",
             "image/builder/src/release",
+            "image/builder/src/os_upgrade",
         ],
     ),
     group(
@@ -111,6 +112,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "init/kubeboot/src/enrolment",
             "init/protocol/src/enrolment",
             "init/model/src/token",
+            "init/protocol/src/ssh",
         ],
     ),
     group(

@@ -1,9 +1,8 @@
 //! Builds release files: binaries → tree → erofs → hash tree → signed manifest. `model::release` defines their
 //! format.
 
-mod assemble;
+pub(crate) mod assemble;
 mod channel;
-pub(crate) mod os_image;
 mod pause;
 mod size_table;
 
@@ -18,7 +17,6 @@ use model::release::manifest::{ErofsImage, FORMAT, OsLevelRange, ReleaseManifest
 use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
 use model::release::{ReleaseVersion, verity};
-pub use os_image::pack_os_image;
 pub use pause::build_pause;
 pub use size_table::render_size_table;
 
@@ -248,7 +246,7 @@ fn choose_default_expiry(created: Timestamp, now: u64) -> Timestamp {
     usual.plus_days(u32::try_from(periods).unwrap_or(u32::MAX).saturating_mul(MIN_DAYS_LEFT))
 }
 
-fn build_manifest(
+pub(crate) fn build_manifest(
     components: &Components,
     inputs: &ReleaseInputs,
     assembled: &UnsignedRelease,

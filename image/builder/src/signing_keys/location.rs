@@ -1,4 +1,4 @@
-//! Finds the folder of the signing keys, and brings keys there that earlier builders kept in the cache.
+//! Brings keys that earlier builders kept in the cache to the folder of the signing keys.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,45 +7,12 @@ use anyhow::{Context, Result};
 use zeroize::Zeroizing;
 
 use super::{SigningKeyName, write_secret_key};
-
-/// Names another folder for the keys.
-pub(super) const FOLDER_VARIABLE: &str = "KUBEBOOT_SIGNING_KEYS";
-/// Names a file with one secret key, as CI systems provide secrets.
-pub(super) const SECRET_FILE_VARIABLE: &str = "KUBEBOOT_SIGNING_KEY_FILE";
+use crate::cache::key_location::{FOLDER_VARIABLE, KeyLocation};
 
 /// A file in the cache's folder that says where its keys are now.
 const MOVED_FILE: &str = "moved-to";
 
-/// Where the signing keys are.
-#[derive(Debug, Clone)]
-pub struct KeyLocation {
-    pub(super) folder: PathBuf,
-    /// Whether the user has named the folder.
-    is_chosen: bool,
-    /// If set, this key signs, and the folder provides only the public keys.
-    pub(super) secret_file: Option<PathBuf>,
-}
-
 impl KeyLocation {
-    /// Reads the user's choice. Returns none if there is neither a choice nor a home folder.
-    #[must_use]
-    pub fn from_environment() -> Option<Self> {
-        let read = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let data = read("XDG_DATA_HOME").or_else(|| Some(read("HOME")?.join(".local/share")));
-        let chosen = read(FOLDER_VARIABLE);
-        Some(Self {
-            is_chosen: chosen.is_some(),
-            folder: chosen.or_else(|| Some(data?.join("kubeboot/keys")))?,
-            secret_file: read(SECRET_FILE_VARIABLE),
-        })
-    }
-
-    /// A default folder at this path.
-    #[must_use]
-    pub fn at(folder: PathBuf) -> Self {
-        Self { folder, is_chosen: false, secret_file: None }
-    }
-
     /// Returns the folder to use. `old` is the folder in the cache. Its keys stay as a copy, because a CI system may
     /// keep only the cache. Without keys it becomes a link, by which older checkouts find the same ones.
     pub(super) fn settle(&self, old: &Path) -> Result<PathBuf> {

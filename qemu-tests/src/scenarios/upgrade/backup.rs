@@ -85,7 +85,7 @@ pub(super) fn attach_backup(spec: &mut MachineSpec, volume: &Path) {
 pub(super) fn check_quorum(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::ControlPlane; 2])?;
     create_secret(cluster)?;
-    let monitor = crate::conformance::outage_monitor::OutageMonitor::start(cluster.others[0].api_endpoint());
+    let monitor = crate::outage_monitor::OutageMonitor::start(cluster.others[0].api_endpoint());
     check_condemnation(cluster, 2, ETCD_REFUSES_DATA, &QUICK_TRIAL)?;
     let outage = monitor.stop().div_duration_f64(cluster.start_time);
     check_ratio("the longest outage of another API server ÷ the cluster's start", outage, 0.5)?;

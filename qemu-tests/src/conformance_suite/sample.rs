@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::components::build_conformance_tests;
 
-use super::suite::{ConformanceSuite, TestSelection};
+use super::{ConformanceSuite, TestSelection};
 use crate::kubectl::Kubectl;
 use crate::scenario::TestEnvironment;
 

@@ -2,6 +2,8 @@
 //!
 //! Source: ginkgo 2, `types.Report` and "Filtering Specs" (onsi.github.io/ginkgo).
 
+pub mod sample;
+
 use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter};
 use std::fs::{self, File};
