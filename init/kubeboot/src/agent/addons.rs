@@ -37,6 +37,12 @@ pub(super) struct AppliedAddOns {
     has_deferred: Cell<bool>,
 }
 
+/// What the agent reads of `health.json`.
+#[derive(serde::Deserialize)]
+struct BootHealth {
+    ready: bool,
+}
+
 impl Agent<'_> {
     pub(super) fn reconcile_addons(&self, applied: &AppliedAddOns, events: &mut EventWriter) -> TaskResult {
         if self.this_node.release.emulated_version.is_some() || self.is_left_to_older_release(true)? {
@@ -86,7 +92,7 @@ impl Agent<'_> {
 
     fn is_booting(&self) -> bool {
         let health = files::read_optional(&self.root.path(paths::HEALTH)).ok().flatten().unwrap_or_default();
-        let is_ready = serde_json::from_slice::<serde_json::Value>(&health).is_ok_and(|it| it["ready"] == true);
+        let is_ready = serde_json::from_slice::<BootHealth>(&health).is_ok_and(|it| it.ready);
         !is_ready && clock::monotonic() < MAX_DEFERRAL
     }
 
