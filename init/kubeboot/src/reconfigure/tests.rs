@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use model::cluster_upgrade::settings::record::{Attempt, PendingChange};
+use model::revision::Revision;
 use model::settings::Role;
-use model::settings::revision::Revision;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::surroundings::Disturbance;
 
