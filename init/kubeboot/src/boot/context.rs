@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::console_text::{self, ErrorReport};
+use model::console_text::ErrorReport;
 use model::exit::Exit;
 use model::facts::{self, Facts, NodeAddress};
 use model::kubernetes::RenderContext;
@@ -14,7 +14,9 @@ use model::preflight::{self, Severity};
 use model::release::ReleaseVersion;
 use model::settings::founder_keys::check_founder_keys;
 use model::settings::pinned::{self, PinnedSettings};
-use model::settings::{Role, Settings, ValidatedSettings, validate_inputs};
+use model::settings::{
+    Role, Settings, ValidatedSettings, build_settings_error, format_ignored_setting, format_warning, validate_inputs,
+};
 use model::sources::parse_sources;
 use model::timeline::StepOutcome;
 use model::token::{JoinToken, NodeRole, Seed, Token};
@@ -104,14 +106,9 @@ pub fn load_effective_config(
     }
     let current = validate_inputs(parse_sources(&raw_sources));
     let Some(text) = pinned_text else {
-        let current = current.map_err(|problems| CommandError {
-            exit: Exit::BadInput,
-            report: console_text::build_settings_error(&problems),
-        })?;
-        current
-            .warnings
-            .iter()
-            .for_each(|warning| reporter.print(|colors| console_text::format_warning(warning, colors)));
+        let current = current
+            .map_err(|problems| CommandError { exit: Exit::BadInput, report: build_settings_error(&problems) })?;
+        current.warnings.iter().for_each(|warning| reporter.print(|colors| format_warning(warning, colors)));
         check_founder_keys(&current).map_err(|report| CommandError { exit: Exit::BadInput, report })?;
         return Ok(EffectiveConfig::for_new_machine(current));
     };
@@ -123,9 +120,9 @@ pub fn load_effective_config(
     let mut settings = match current {
         Ok(current) => {
             let differences = pinned::find_differences(&pinned, &current.settings, &current.origins);
-            differences.iter().for_each(|difference| {
-                reporter.print(|colors| console_text::format_ignored_setting(difference, colors))
-            });
+            differences
+                .iter()
+                .for_each(|difference| reporter.print(|colors| format_ignored_setting(difference, colors)));
             pinned.effective_settings(&current)
         }
         Err(problems) => {

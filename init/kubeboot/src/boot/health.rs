@@ -13,7 +13,7 @@ use model::paths;
 use model::settings::Role;
 use model::timeline::{EventKind, StepOutcome};
 use model::token::compute_fingerprint;
-use model::welcome::{ReadyCluster, ReadyWorker};
+use model::welcome::{ReadyCluster, ReadyWorker, render_next_worker};
 use protocol::admin::known_clusters::format_fingerprint;
 use protocol::admin::{key_line, objects};
 use serde::Serialize;
@@ -258,9 +258,7 @@ fn print_join_command(root: &SystemRoot, this_node: &ThisNode, console: &mut Con
         )
     });
     match token {
-        Ok(token) => {
-            console.print_secret(|colors| console_text::render_next_worker(&token, this_node.node.address, colors))
-        }
+        Ok(token) => console.print_secret(|colors| render_next_worker(&token, this_node.node.address, colors)),
         Err(reason) => {
             warn!("no token was created for the next machine: {reason}. Fix: kubeboot token create")
         }

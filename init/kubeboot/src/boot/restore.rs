@@ -1,9 +1,10 @@
 //! Brings a cluster back on a new founder, from the backup that the setting `restore` names.
 
-use model::console_text::{self, ErrorReport};
+use model::console_text::ErrorReport;
 use model::exit::Exit;
 use model::paths;
 use model::plan::record::NodeIdentity;
+use model::settings::format_ignored_setting;
 use model::settings::pinned::PinnedSettings;
 
 use crate::boot::{BootReporter, CommandError};
@@ -26,7 +27,7 @@ pub(super) fn restore_cluster(
         let file = volume::open_volume_file(&source.parse().map_err(HostError::unexpected)?)?;
         let (settings, ignored) = backup::restore_backup(root, node, file).context(source)?.apply_to(own_settings);
         for difference in &ignored {
-            reporter.print(|colors| console_text::format_ignored_setting(difference, colors));
+            reporter.print(|colors| format_ignored_setting(difference, colors));
         }
         let write =
             |path, text: String, mode| files::write_atomic(&root.path(path), text.as_bytes(), mode).context(path);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use model::exit::Exit;
 use model::sources::manual::TypedArguments;
 use model::token::Seed;
+use model::welcome::{render_no_role, render_prompt_help, render_requested_tokens};
 use model::{console_text, paths};
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -92,7 +93,7 @@ pub fn run(_: &Args) -> Exit {
 
 fn start_prompts(root: &SystemRoot, state: &Arc<Mutex<PromptState>>) {
     let has_shell = releases::has_shell(root);
-    Console::open(root).print(|colors| console_text::render_no_role(has_shell, colors));
+    Console::open(root).print(|colors| render_no_role(has_shell, colors));
     // The debug image has a shell on its consoles, which offers the same commands.
     for mut console in Console::open_each(root).into_iter().filter(|_| !has_shell) {
         let (root, state) = (root.clone(), Arc::clone(state));
@@ -126,13 +127,13 @@ fn read_commands(root: &SystemRoot, console: &mut Console, state: &Mutex<PromptS
 fn run_command(root: &SystemRoot, console: &mut Console, state: &mut PromptState, command: PromptCommand) -> bool {
     match command {
         PromptCommand::Empty => {}
-        PromptCommand::Unknown => console.print(|colors| console_text::render_prompt_help(false, colors)),
+        PromptCommand::Unknown => console.print(|colors| render_prompt_help(false, colors)),
         PromptCommand::GenerateTokens if state.has_configured_token => {
             console.print(|colors| console_text::format_note(CONFIGURED_TOKEN_NOTE, colors));
         }
         PromptCommand::GenerateTokens => {
             let seed = state.generated_seed.get_or_insert_with(|| Seed::new(random::generate_bytes()));
-            console.print_secret(|colors| console_text::render_requested_tokens(seed, colors));
+            console.print_secret(|colors| render_requested_tokens(seed, colors));
         }
         PromptCommand::Init(TypedArguments { token, settings, .. }) => {
             let continues_earlier_init = !state.has_configured_token && has_cluster_with_tokens(root);

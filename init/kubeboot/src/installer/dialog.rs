@@ -5,6 +5,7 @@ use std::sync::Arc;
 use model::console_text::{self, ErrorReport};
 use model::disk::VAR_LABEL;
 use model::install::{DiskContents, InstallDisk, InstallTarget, check_usable, render_disk_table};
+use model::settings::build_settings_error;
 use model::sources::manual::{self, TypedArguments};
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -109,7 +110,7 @@ fn ask_and_install(
 ) -> Result<Outcome, ErrorReport> {
     let token = arguments.token.as_ref().map(|token| Zeroizing::new(format!("token={}", token.as_str())));
     let settings = arguments.settings.iter().map(String::as_str).chain(token.as_deref().map(String::as_str));
-    let typed = manual::render_toml(settings).map_err(|problems| console_text::build_settings_error(&problems))?;
+    let typed = manual::render_toml(settings).map_err(|problems| build_settings_error(&problems))?;
     let input = {
         let _guard = lock(takeover);
         read_input(root, console, Some(&typed))?

@@ -20,7 +20,7 @@ use model::exit::Exit;
 use model::facts::network_config::list_card_names;
 use model::install::{DiskContents, InstallDisk, InstallTarget, InstallerAction, choose_action, render_disk_table};
 use model::settings::founder_keys::check_founder_keys;
-use model::settings::{Origin, SettingError, Settings, Source, validate_inputs};
+use model::settings::{Origin, SettingError, Settings, Source, build_settings_error, format_warning, validate_inputs};
 use model::sources::{MAX_SOURCE_BYTES, SecretBytes, VolumeLayout, carry_sources, parse_sources};
 use model::timeline::StepOutcome;
 use tracing::warn;
@@ -147,13 +147,13 @@ fn read_input(root: &SystemRoot, console: &mut Console, typed: Option<&str>) -> 
     if length > MAX_SOURCE_BYTES {
         let origin = Origin::from_source(Source::UserData { file: "all sources together".to_owned() });
         let problem = SettingError::unexpected(origin, format!("{length} bytes in base64"), "at most 1 MiB");
-        return Err(console_text::build_settings_error(&[problem.with_fix("compress the user-data with gzip")]));
+        return Err(build_settings_error(&[problem.with_fix("compress the user-data with gzip")]));
     }
     let inputs = parse_sources(&sources);
     // A remote file may have the role, the token or a key, and the installer has no network.
     let is_complete = inputs.remote_files.is_empty();
-    let validated = validate_inputs(inputs).map_err(|problems| console_text::build_settings_error(&problems))?;
-    validated.warnings.iter().for_each(|warning| console.print(|colors| console_text::format_warning(warning, colors)));
+    let validated = validate_inputs(inputs).map_err(|problems| build_settings_error(&problems))?;
+    validated.warnings.iter().for_each(|warning| console.print(|colors| format_warning(warning, colors)));
     let settings = validated.settings.clone();
     if let names @ [_, ..] = &list_card_names(&settings.os.network)[..] {
         let text = format!(

@@ -32,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::order::NodeStep;
+use crate::console_text::limit_text;
 use crate::release::manifest::Digest;
 use crate::release::signature::{KeyId, PublicSigningKey};
 use crate::release::{ReleaseManifest, ReleaseVersion, TargetVersion};

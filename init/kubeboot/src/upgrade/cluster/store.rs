@@ -9,7 +9,7 @@ use model::api_objects::NODES_PATH;
 use model::cluster_upgrade::object;
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};
-use model::kubernetes::addons;
+use model::settings::addons::NODE_LABEL;
 use model::upgrade::{UpgradeOptions, scheduled_pod};
 use serde_json::json;
 
@@ -61,7 +61,7 @@ pub fn read_nodes<'a>(api: &ApiClient, names: impl Iterator<Item = &'a String>) 
 }
 
 pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Result<(), HostError> {
-    let mut labels = json!({addons::NODE_LABEL: ""});
+    let mut labels = json!({NODE_LABEL: ""});
     // A trial that was cut short may have left it.
     if report.is_settled {
         labels[scheduled_pod::NODE_LABEL] = json!(null);
@@ -72,9 +72,9 @@ pub fn publish_report(api: &ApiClient, node: &str, report: &NodeReport) -> Resul
 
 /// Takes the add-ons' pods from the nodes that have gone back to a release without their programs.
 pub fn unlabel_older_nodes<'a>(api: &ApiClient, nodes: impl Iterator<Item = &'a ClusterNode>) -> Result<(), ApiError> {
-    let patch = json!({"metadata": {"labels": {addons::NODE_LABEL: null}}});
+    let patch = json!({"metadata": {"labels": {NODE_LABEL: null}}});
     let is_older = |node: &&ClusterNode| node.report.as_ref().is_some_and(|report| report.settings.is_none());
-    let mut labelled = nodes.filter(is_older).filter(|node| node.labels.contains_key(addons::NODE_LABEL));
+    let mut labelled = nodes.filter(is_older).filter(|node| node.labels.contains_key(NODE_LABEL));
     labelled.try_for_each(|node| api.patch_node(&node.name, &patch))
 }
 
