@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::certificates::{UnixSeconds, verification};
 use crate::console_text::ErrorReport;
+use crate::newer_data::ReadError;
 use crate::paths;
 use crate::plan::record::ClusterRecord;
 use crate::settings::{Settings, shared};
@@ -41,10 +42,7 @@ pub fn build_report(evidence: &str) -> ErrorReport {
 
 /// Reads the role and the cluster's shared settings from an older or a current `settings.json`. All other settings
 /// have their defaults.
-///
-/// # Errors
-/// What is wrong, as text.
-pub fn read_cluster_settings(bytes: &[u8]) -> Result<Settings, String> {
+pub fn read_cluster_settings(bytes: &[u8]) -> Result<Settings, ReadError> {
     let stored: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
     if stored["format"] != 1 {
         return Err(format!("expected format 1, found {}", stored["format"]));
@@ -70,25 +68,22 @@ struct OlderClusterRecord {
 
 /// Reads and verifies an older or a current `cluster.json`. The older signature is over another label, and its key
 /// was never stored, so `new_seed` signs the record again. The cluster keeps its id and its identity key.
-///
-/// # Errors
-/// What is wrong, as text.
-pub fn read_cluster_record(bytes: &[u8], new_seed: &Seed) -> Result<ClusterRecord, String> {
+pub fn read_cluster_record(bytes: &[u8], new_seed: &Seed) -> Result<ClusterRecord, ReadError> {
     let Ok(OlderClusterRecord { format, id, founded, founding_key, identity_key, certificate }) =
         serde_json::from_slice(bytes)
     else {
-        return Ok(ClusterRecord::parse(bytes)?);
+        return ClusterRecord::parse(bytes);
     };
     let decode = |text: &str| STANDARD.decode(text).map_err(|error| error.to_string());
     let signed = format!("kubeboot founding 1\n{id}\n{founded}\n{identity_key}\n");
     if !verification::is_valid_ed25519_signature(&decode(&founding_key)?, signed.as_bytes(), &decode(&certificate)?) {
-        return Err("its signature does not verify".to_owned());
+        return Err("its signature does not verify".to_owned().into());
     }
     let key = new_seed.bootstrap_key();
     let (bootstrap_key, signature) = (STANDARD.encode(key.public_key()), String::new());
     let mut record = ClusterRecord { format, id, bootstrapped_at: founded, bootstrap_key, identity_key, signature };
     record.set_signature(&key.sign(&record.signed_bytes()));
-    Ok(ClusterRecord::parse(record.to_json().as_bytes())?)
+    ClusterRecord::parse(record.to_json().as_bytes())
 }
 
 #[cfg(test)]
@@ -105,7 +100,7 @@ mod tests {
         find_older_record(|wanted| (wanted == path).then(|| text.into()))
     }
 
-    fn convert(text: &str) -> Result<ClusterRecord, String> {
+    fn convert(text: &str) -> Result<ClusterRecord, ReadError> {
         read_cluster_record(text.as_bytes(), &Seed::new([8; 16]))
     }
 
@@ -139,7 +134,7 @@ mod tests {
         let again = read_cluster_record(record.to_json().as_bytes(), &Seed::new([9; 16]));
         assert_eq!(again.as_ref(), Ok(&record), "a current record stays as it is");
         let changed = CLUSTER.replace(&record.id, &"0".repeat(32));
-        assert_eq!(convert(&changed), Err("its signature does not verify".to_owned()));
+        assert_eq!(convert(&changed), Err("its signature does not verify".to_owned().into()));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
 use crate::sources;
+use crate::sys::error::HostError;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -97,8 +98,9 @@ fn add_admin(
         }
         (Some(key), _) => key.to_owned(),
         (None, Some(file)) => {
-            let text = sources::read_public_key_file(file).map_err(|error| error.to_string());
-            text.and_then(|text| AdminKeyLine::from_file_text(&text)).map(|line| line.text()).map_err(|reason| {
+            let text = sources::read_public_key_file(file).map_err(HostError::from);
+            let line = text.and_then(|text| AdminKeyLine::from_file_text(&text).map_err(HostError::unexpected));
+            line.map(|line| line.text()).map_err(|reason| {
                 let reason = format!("{}: {reason}", file.display());
                 build_error(Exit::BadInput, "No admin was added", reason, "give a file with one public key.")
             })?

@@ -15,7 +15,7 @@ use protocol::admin::user::IssuedCertificate;
 use zeroize::Zeroizing;
 
 use crate::boot::CommandError;
-use crate::cli::output::{build_error, print_text};
+use crate::cli::output::{ArgumentError, build_error, print_text};
 use crate::cli::target::Connection;
 use crate::node::keys;
 use crate::sys::files;
@@ -29,7 +29,7 @@ pub struct ServerArgs {
     server: Option<String>,
 }
 
-fn parse_server_url(text: &str) -> Result<String, String> {
+fn parse_server_url(text: &str) -> Result<String, ArgumentError> {
     let text = text.trim_start_matches("https://").trim_end_matches('/').to_ascii_lowercase();
     let address = text.trim_matches(['[', ']']).parse::<IpAddr>().map(|address| SocketAddr::new(address, API_PORT));
     if let Ok(address) = address.or_else(|_| text.parse()) {
@@ -37,7 +37,7 @@ fn parse_server_url(text: &str) -> Result<String, String> {
     }
     match text.split_once(':').map_or((&text[..], Ok(API_PORT)), |(host, port)| (host, port.parse())) {
         (host, Ok(port @ 1..)) if is_dns_name(host.trim_end_matches('.')) => Ok(format!("https://{host}:{port}")),
-        _ => Err("expected a host name or an address, with or without a port".to_owned()),
+        _ => Err(ArgumentError::Host),
     }
 }
 

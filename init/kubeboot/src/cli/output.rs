@@ -45,12 +45,27 @@ pub fn parse_seconds_argument(text: &str) -> Result<u32, &'static str> {
     text.parse().ok().or_else(with_unit).ok_or("expected seconds, or a time such as 5m")
 }
 
+/// Why the value of an option is rejected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ArgumentError {
+    #[error("-o names a file here, not a format. For a file of this name, write ./{0}")]
+    FormatAsFile(String),
+    #[error("expected a host name or an address, with or without a port")]
+    Host,
+    #[error("6443 is the API server's port; machines join on 7440")]
+    ApiPort,
+    #[error("expected 32 hexadecimal digits; a token has them: kubeboot token inspect")]
+    Fingerprint,
+    #[error("expected 32 hexadecimal digits, in small letters")]
+    ClusterId,
+    #[error("expected a number with s, m, h or d, such as 24h; at most 366d")]
+    Lifetime,
+}
+
 /// Parses `-o FILE`. By habit, people write `-o json`, which would put their credentials into a file of that name.
-pub fn parse_file_argument(text: &str) -> Result<PathBuf, String> {
+pub fn parse_file_argument(text: &str) -> Result<PathBuf, ArgumentError> {
     match text {
-        "json" | "yaml" | "text" => {
-            Err(format!("-o names a file here, not a format. For a file of this name, write ./{text}"))
-        }
+        "json" | "yaml" | "text" => Err(ArgumentError::FormatAsFile(text.to_owned())),
         _ => Ok(text.into()),
     }
 }

@@ -15,6 +15,7 @@ use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_text};
 use crate::cli::target::Target;
+use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 
 #[derive(Debug, clap::Args)]
@@ -74,9 +75,9 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
     output::print_result(args.output, &json!({"reset": state, "request": paths::RESET_REQUEST}), &text)
 }
 
-fn ask_for_confirmation(machine: &str) -> Result<bool, String> {
+fn ask_for_confirmation(machine: &str) -> Result<bool, HostError> {
     if !io::stdin().is_terminal() {
-        return Err("expected a terminal to ask on, found none".to_owned());
+        return Err(HostError::unexpected("expected a terminal to ask on, found none"));
     }
     eprint!(
         "{machine} will return to its state before the first boot.\n\
@@ -88,8 +89,7 @@ fn ask_for_confirmation(machine: &str) -> Result<bool, String> {
          Type reset to continue: "
     );
     match io::stdin().lines().next() {
-        Some(Ok(answer)) => Ok(answer.trim() == "reset"),
-        Some(Err(error)) => Err(format!("can't ask: {error}")),
-        None => Err("expected an answer, found the end of the input".to_owned()),
+        Some(answer) => Ok(answer.context("can't ask")?.trim() == "reset"),
+        None => Err(HostError::unexpected("expected an answer, found the end of the input")),
     }
 }

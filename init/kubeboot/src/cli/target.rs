@@ -25,7 +25,7 @@ use crate::admin::server::service::{AdminService as _, MachineAdmin};
 use crate::admin::sink::AnswerSink;
 use crate::api_client::RenewableApiClient;
 use crate::boot::CommandError;
-use crate::cli::output::build_error;
+use crate::cli::output::{ArgumentError, build_error};
 use crate::node::ThisNode;
 use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
@@ -64,16 +64,12 @@ pub struct Target {
 #[derive(Debug, Clone, Copy)]
 struct Fingerprint([u8; SECRET_LENGTH]);
 
-fn parse_fingerprint_argument(text: &str) -> Result<Fingerprint, String> {
-    parse_fingerprint(text)
-        .map(Fingerprint)
-        .ok_or_else(|| "expected 32 hexadecimal digits; a token has them: kubeboot token inspect".to_owned())
+fn parse_fingerprint_argument(text: &str) -> Result<Fingerprint, ArgumentError> {
+    parse_fingerprint(text).map(Fingerprint).ok_or(ArgumentError::Fingerprint)
 }
 
-fn parse_cluster_id_argument(text: &str) -> Result<String, String> {
-    is_cluster_id(text)
-        .then(|| text.to_owned())
-        .ok_or_else(|| "expected 32 hexadecimal digits, in small letters".to_owned())
+fn parse_cluster_id_argument(text: &str) -> Result<String, ArgumentError> {
+    is_cluster_id(text).then(|| text.to_owned()).ok_or(ArgumentError::ClusterId)
 }
 
 /// What a request is about. This decides what this machine must be to answer it.

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::boot::CommandError;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_json, print_text};
+use crate::cli::output::{self, ArgumentError, build_error, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
 use crate::machine::console::{self, Console};
 use crate::sources;
@@ -205,7 +205,7 @@ fn create_token(target: &Target, args: &CreateArgs) -> Result<(), CommandError> 
     request(vec![0; 32]).validate()?;
     let connection = target.connect(RequestScope::Cluster)?;
     let cluster = connection.cluster().ok_or_else(|| failed("the cluster is not known".to_owned()))?;
-    let identity = ClusterIdentity::from_record(cluster).map_err(failed)?.identity_key;
+    let identity = ClusterIdentity::from_record(cluster).map_err(|error| failed(error.to_string()))?.identity_key;
     let token = JoinToken::new(args.role, random::generate_bytes(), &identity);
     let public_key = token.join_key().public_key();
     let recorded: RecordedToken = connection.call(&request(public_key.to_vec()))?;
@@ -294,21 +294,20 @@ fn parse_token_id(id: &str) -> Result<&str, (&'static str, &'static str)> {
 }
 
 /// Parses the value of `--join`.
-fn parse_join_address(text: &str) -> Result<String, String> {
+fn parse_join_address(text: &str) -> Result<String, ArgumentError> {
     let text = normalize_host(text);
     match is_host(&text) {
-        true if text.ends_with(":6443") => Err("6443 is the API server's port; machines join on 7440".to_owned()),
+        true if text.ends_with(":6443") => Err(ArgumentError::ApiPort),
         true => Ok(text),
-        false => Err("expected a host name or an address, with or without a port".to_owned()),
+        false => Err(ArgumentError::Host),
     }
 }
 
 /// Parses a duration such as `90m` and returns it in seconds.
-pub(super) fn parse_lifetime(text: &str) -> Result<u64, String> {
-    match model::settings::parse_seconds(text) {
-        Some(seconds @ 1..=MAX_TTL) => Ok(seconds),
-        _ => Err("expected a number with s, m, h or d, such as 24h; at most 366d".to_owned()),
-    }
+pub(super) fn parse_lifetime(text: &str) -> Result<u64, ArgumentError> {
+    model::settings::parse_seconds(text)
+        .filter(|seconds| (1..=MAX_TTL).contains(seconds))
+        .ok_or(ArgumentError::Lifetime)
 }
 
 #[cfg(test)]

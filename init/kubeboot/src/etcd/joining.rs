@@ -268,7 +268,7 @@ impl<'a> EtcdJoin<'a> {
 }
 
 fn has_wal(root: &SystemRoot) -> bool {
-    observe::measure_etcd_data(root).wal.is_ok_and(|bytes| bytes > 0)
+    observe::measure_etcd_data(root).wal.known().is_some_and(|bytes| *bytes > 0)
 }
 
 /// Updates the saved membership of a learner if the list of members has changed before etcd's first start. Returns

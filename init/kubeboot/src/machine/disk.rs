@@ -168,8 +168,7 @@ pub fn check_file_system(device: &Path, command_line: &str) -> Result<FsckOutcom
     };
     let fsck_output = format!("{}{}", result.stdout, result.stderr);
     print!("{fsck_output}");
-    evaluate_fsck(result.status.code(), &fsck_output)
-        .map_err(|fsck_output| VarError::Damaged { device: name.into_owned(), fsck_output })
+    evaluate_fsck(&name, result.status.code(), &fsck_output)
 }
 
 /// Returns whether the ext4 file system on `device` is shorter than its partition, which has `partition_length`

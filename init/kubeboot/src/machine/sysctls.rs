@@ -2,11 +2,12 @@
 //! that it has replaced since the boot.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::PathBuf;
 
 use model::settings::file_policy::parse_sysctls;
 
+use crate::sys::error::{Context, HostError};
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
 
@@ -19,9 +20,8 @@ fn read_values(root: &SystemRoot, path: &str) -> BTreeMap<String, String> {
     serde_json::from_slice(&std::fs::read(root.path(path)).unwrap_or_default()).unwrap_or_default()
 }
 
-fn save_values(root: &SystemRoot, path: &str, values: &BTreeMap<String, String>) -> Result<(), String> {
-    let text = serde_json::to_vec(values).map_err(io::Error::from);
-    text.and_then(|text| files::write_volatile(&root.path(path), &text, 0o600)).map_err(|it| format!("{path}: {it}"))
+fn save_values(root: &SystemRoot, path: &str, values: &BTreeMap<String, String>) -> Result<(), HostError> {
+    files::write_volatile(&root.path(path), &serde_json::to_vec(values)?, 0o600).context(path)
 }
 
 fn locate_sysctl(root: &SystemRoot, name: &str) -> PathBuf {
@@ -47,7 +47,7 @@ pub fn apply_sysctls(root: &SystemRoot, wanted: &BTreeMap<String, String>) -> Ve
         }
     }
     if let Err(error) = save_values(root, REPLACED_VALUES, &replaced) {
-        return vec![error];
+        return vec![error.to_string()];
     }
     let mut accepted = BTreeMap::new();
     for (name, value) in wanted {
@@ -57,7 +57,7 @@ pub fn apply_sysctls(root: &SystemRoot, wanted: &BTreeMap<String, String>) -> Ve
                 .extend(std::fs::read_to_string(locate_sysctl(root, name)).map(|it| (format!("{name}={value}"), it))),
         }
     }
-    errors.extend(save_values(root, ACCEPTED_VALUES, &accepted).err());
+    errors.extend(save_values(root, ACCEPTED_VALUES, &accepted).err().map(|error| error.to_string()));
     errors
 }
 

@@ -6,9 +6,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use model::paths;
-use model::plan::observed_files::{DataSize, EtcdDataSize, ObservedEntry, ObservedFiles};
+use model::plan::observed_files::{EtcdDataSize, ObservedEntry, ObservedFiles};
 use zeroize::Zeroizing;
 
+use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 
 /// Maximum size of a file to read. All of kubeboot's files are far smaller, and a damaged disk must not fill the
@@ -26,25 +27,25 @@ pub fn observe_files<'a>(root: &SystemRoot, paths: impl IntoIterator<Item = &'a 
 
 /// Measures how much data etcd has on disk.
 pub fn measure_etcd_data(root: &SystemRoot) -> EtcdDataSize {
-    EtcdDataSize { database: measure_database(root), wal: measure_wal(root) }
+    EtcdDataSize { database: measure_database(root).into(), wal: measure_wal(root).into() }
 }
 
-fn measure_database(root: &SystemRoot) -> DataSize {
+fn measure_database(root: &SystemRoot) -> Result<u64, HostError> {
     match std::fs::symlink_metadata(root.path(paths::ETCD_DATABASE)) {
         // etcd allocates a far larger file than it has written, so only allocated blocks count.
         Ok(metadata) if metadata.is_file() => Ok(metadata.blocks() * 512),
-        Ok(_) => Err("not a regular file".to_owned()),
-        Err(error) => treat_missing_as_empty(&error),
+        Ok(_) => Err(HostError::unexpected("not a regular file")),
+        Err(error) => treat_missing_as_empty(error),
     }
 }
 
-fn measure_wal(root: &SystemRoot) -> DataSize {
+fn measure_wal(root: &SystemRoot) -> Result<u64, HostError> {
     let files = match crate::sys::files::list_directory(&root.path(paths::ETCD_WAL)) {
         Ok(files) => files,
-        Err(error) => return treat_missing_as_empty(&error),
+        Err(error) => return treat_missing_as_empty(error),
     };
     let files = files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "wal"));
-    files.map(|file| measure_written_bytes(file).or_else(|error| treat_missing_as_empty(&error))).sum()
+    files.map(|file| measure_written_bytes(file).or_else(treat_missing_as_empty)).sum()
 }
 
 /// Returns how many bytes of a WAL file come before the zeros with which etcd preallocates it. Reads at most 8
@@ -56,10 +57,10 @@ fn measure_written_bytes(file: &Path) -> io::Result<u64> {
 }
 
 /// Returns size 0 for a missing file, and the reason for an unreadable one.
-fn treat_missing_as_empty(error: &io::Error) -> DataSize {
+fn treat_missing_as_empty(error: io::Error) -> Result<u64, HostError> {
     match error.kind() {
         io::ErrorKind::NotFound => Ok(0),
-        _ => Err(format!("unreadable: {error}")),
+        _ => Err(error).context("unreadable"),
     }
 }
 
@@ -101,23 +102,25 @@ fn read_contents(path: &Path, length: u64, is_regular: bool) -> io::Result<Zeroi
 
 #[cfg(test)]
 mod tests {
+    use model::facts::Fact;
+
     use crate::node::observe::*;
 
     #[test]
     fn etcd_data_is_measured_without_reading_it() {
         let folder = tempfile::tempdir().unwrap();
         let root = SystemRoot::at(folder.path());
-        assert_eq!(measure_etcd_data(&root), EtcdDataSize { database: Ok(0), wal: Ok(0) });
+        assert_eq!(measure_etcd_data(&root), EtcdDataSize { database: Fact::Known(0), wal: Fact::Known(0) });
         for path in [paths::ETCD_DATABASE, "/var/lib/etcd/member/wal/0.wal", "/var/lib/etcd/member/wal/1.tmp"] {
             std::fs::create_dir_all(root.path(path).parent().unwrap()).unwrap();
             std::fs::write(root.path(path), "12345").unwrap();
         }
         std::fs::write(root.path("/var/lib/etcd/member/wal/1.wal"), "12\0\0\0").unwrap();
         std::fs::File::options().append(true).open(root.path(paths::ETCD_DATABASE)).unwrap().set_len(1 << 24).unwrap();
-        assert_eq!(measure_etcd_data(&root), EtcdDataSize { database: Ok(4096), wal: Ok(7) });
+        assert_eq!(measure_etcd_data(&root), EtcdDataSize { database: Fact::Known(4096), wal: Fact::Known(7) });
         std::fs::remove_dir_all(root.path(paths::ETCD_WAL)).unwrap();
         std::fs::write(root.path(paths::ETCD_WAL), "not a directory").unwrap();
-        assert!(measure_etcd_data(&root).wal.unwrap_err().starts_with("unreadable: "));
+        assert!(matches!(measure_etcd_data(&root).wal, Fact::Unknown(reason) if reason.starts_with("unreadable: ")));
     }
 
     #[test]

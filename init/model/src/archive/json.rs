@@ -23,8 +23,8 @@ pub(super) enum Json {
 }
 
 /// Parses exactly one value. Anything after it is an error.
-pub(super) fn parse_json(bytes: &[u8]) -> Result<Json, String> {
-    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+pub(super) fn parse_json(bytes: &[u8]) -> Result<Json, serde_json::Error> {
+    serde_json::from_slice(bytes)
 }
 
 impl Json {

@@ -109,7 +109,7 @@ fn read_json_member<T: Read + Seek>(
     if member.size > MAX_METADATA_SIZE {
         return Err(invalid(format!("expected at most {MAX_METADATA_SIZE} bytes, found {}", member.size)));
     }
-    json::parse_json(&members.read_contents(member)?).map_err(invalid)
+    json::parse_json(&members.read_contents(member)?).map_err(|error| invalid(error.to_string()))
 }
 
 /// containerd rejects every other version. Without a version it reads the archive as Docker's format.

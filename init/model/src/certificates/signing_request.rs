@@ -14,25 +14,45 @@ use crate::certificates::admin::P256_PREFIX;
 use crate::certificates::profile::{CertificateSpec, San};
 use crate::certificates::{profile, verification};
 
+/// Why a request is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SigningRequestError {
+    #[error("expected a PKCS #10 request")]
+    Malformed,
+    #[error("expected nothing after the PKCS #10 request, found more bytes")]
+    TrailingBytes,
+    #[error("expected the subject {expected}, found {found}")]
+    Subject { expected: String, found: String },
+    #[error("expected a signature by the request's own ECDSA P-256 key")]
+    Signature,
+    #[error("expected one list of requested extensions at most, found more attributes")]
+    Attributes,
+    #[error("expected no requested extensions, found some")]
+    AnyExtension,
+    #[error("expected the subject's alternative names as the only requested extension")]
+    OtherExtension,
+    #[error("its names are {0}")]
+    UnreadableNames(verification::CertificateError),
+    #[error("expected the names {expected}, found {found}")]
+    Names { expected: String, found: String },
+    /// The request for this certificate of a node.
+    #[error("{0}: {1}")]
+    Leaf(profile::LeafCertificate, Box<SigningRequestError>),
+}
+
 /// Checks a request (DER) against `expected`, and checks that it is signed with its own ECDSA P-256 key. Returns the
 /// public key as SubjectPublicKeyInfo, DER.
-///
-/// # Errors
-/// A text that says what was expected and what was found.
-pub fn check_signing_request(der: &[u8], expected: &CertificateSpec) -> Result<Vec<u8>, String> {
-    let (rest, request) =
-        X509CertificationRequest::from_der(der).map_err(|_| "expected a PKCS #10 request".to_owned())?;
+pub fn check_signing_request(der: &[u8], expected: &CertificateSpec) -> Result<Vec<u8>, SigningRequestError> {
+    let (rest, request) = X509CertificationRequest::from_der(der).map_err(|_| SigningRequestError::Malformed)?;
     if !rest.is_empty() {
-        return Err("expected nothing after the PKCS #10 request, found more bytes".to_owned());
+        return Err(SigningRequestError::TrailingBytes);
     }
     let info = &request.certification_request_info;
     if !has_expected_subject(&info.subject, expected) {
         let organizations: String = expected.organizations.iter().map(|name| format!("O={name}, ")).collect();
         let uid: String = expected.uid.iter().map(|uid| format!("UID={uid}, ")).collect();
-        return Err(format!(
-            "expected the subject {organizations}{uid}CN={}, found {}",
-            expected.common_name, info.subject
-        ));
+        let expected = format!("{organizations}{uid}CN={}", expected.common_name);
+        return Err(SigningRequestError::Subject { expected, found: info.subject.to_string() });
     }
     check_alternative_names(&request, &expected.names)?;
     let point = &info.subject_pki.subject_public_key.data;
@@ -46,10 +66,7 @@ pub fn check_signing_request(der: &[u8], expected: &CertificateSpec) -> Result<V
         && UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point)
             .verify(info.raw, &request.signature_value.data)
             .is_ok();
-    match signed && info.subject_pki.raw == spki {
-        true => Ok(spki),
-        false => Err("expected a signature by the request's own ECDSA P-256 key".to_owned()),
-    }
+    (signed && info.subject_pki.raw == spki).then_some(spki).ok_or(SigningRequestError::Signature)
 }
 
 /// Whether the subject has exactly the expected organizations, UID and common name.
@@ -64,10 +81,13 @@ fn has_expected_subject(subject: &X509Name<'_>, expected: &CertificateSpec) -> b
 }
 
 /// Checks the requested extensions: only the expected alternative names are allowed, or none.
-fn check_alternative_names(request: &X509CertificationRequest<'_>, expected: &[San]) -> Result<(), String> {
+fn check_alternative_names(
+    request: &X509CertificationRequest<'_>,
+    expected: &[San],
+) -> Result<(), SigningRequestError> {
     // A second attribute could hold extensions that nothing checks.
     if request.certification_request_info.iter_attributes().count() > 1 {
-        return Err("expected one list of requested extensions at most, found more attributes".to_owned());
+        return Err(SigningRequestError::Attributes);
     }
     let extensions: Vec<_> = request.requested_extensions().into_iter().flatten().collect();
     let requested = match extensions.as_slice() {
@@ -77,30 +97,27 @@ fn check_alternative_names(request: &X509CertificationRequest<'_>, expected: &[S
             .iter()
             .map(verification::parse_alternative_name)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| format!("its names are {error}"))?,
-        _ if expected.is_empty() => return Err("expected no requested extensions, found some".to_owned()),
-        _ => return Err("expected the subject's alternative names as the only requested extension".to_owned()),
+            .map_err(SigningRequestError::UnreadableNames)?,
+        _ if expected.is_empty() => return Err(SigningRequestError::AnyExtension),
+        _ => return Err(SigningRequestError::OtherExtension),
     };
     if requested != expected {
         let list = |names: &[San]| names.iter().map(San::to_string).collect::<Vec<_>>().join(", ");
-        return Err(format!("expected the names {}, found {}", list(expected), list(&requested)));
+        return Err(SigningRequestError::Names { expected: list(expected), found: list(&requested) });
     }
     Ok(())
 }
 
 /// Checks the requests of a node, which must be in the order of [`profile::build_node_specs`]. Returns for each
 /// certificate what to issue and for which public key.
-///
-/// # Errors
-/// A text with the name of the certificate, what was expected, and what was found.
 pub fn check_node_requests(
     requests: &[Vec<u8>; 4],
     node: &str,
     address: std::net::IpAddr,
     key: &[u8; 32],
-) -> Result<Vec<(profile::LeafCertificate, CertificateSpec, Vec<u8>)>, String> {
+) -> Result<Vec<(profile::LeafCertificate, CertificateSpec, Vec<u8>)>, SigningRequestError> {
     let check = |((leaf, spec), der): ((profile::LeafCertificate, CertificateSpec), &Vec<u8>)| {
-        let spki = check_signing_request(der, &spec).map_err(|reason| format!("{leaf}: {reason}"))?;
+        let spki = check_signing_request(der, &spec).map_err(|error| SigningRequestError::Leaf(leaf, error.into()))?;
         Ok((leaf, spec, spki))
     };
     profile::build_node_specs(node, address, key).into_iter().zip(requests).map(check).collect()
@@ -129,10 +146,10 @@ mod tests {
         let checked = check_node_requests(&requests, NODE, address(), &[7; 32]).unwrap();
         let specs: Vec<_> = checked.iter().map(|(leaf, spec, _)| (*leaf, spec.clone())).collect();
         assert_eq!(specs, expected);
-        let reason = check_node_requests(&requests, NODE, address(), &[8; 32]).unwrap_err();
+        let reason = check_node_requests(&requests, NODE, address(), &[8; 32]).unwrap_err().to_string();
         assert!(reason.starts_with("kubelet-client: expected the subject"), "another node key: {reason}");
         requests.swap(0, 1);
-        let reason = check_node_requests(&requests, NODE, address(), &[7; 32]).unwrap_err();
+        let reason = check_node_requests(&requests, NODE, address(), &[7; 32]).unwrap_err().to_string();
         assert!(
             reason.starts_with("kubelet-client: expected the subject O=system:nodes, UID=kubeboot:node:"),
             "{reason}"
@@ -142,7 +159,8 @@ mod tests {
     #[test]
     fn request_for_anything_else_is_rejected_with_its_content() {
         let [(_, client), (_, serving), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
-        let error = |der: Vec<u8>, expected: &CertificateSpec| check_signing_request(&der, expected).unwrap_err();
+        let error =
+            |der: Vec<u8>, expected: &CertificateSpec| check_signing_request(&der, expected).unwrap_err().to_string();
         let ip = |text: &str| SanType::IpAddress(text.parse().unwrap());
         let with_extra_name = |name: SanType| {
             error(build_signing_request(&serving, |params| params.subject_alt_names.push(name)), &serving)
@@ -198,11 +216,11 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "system:node:one");
         let other = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
         let other = params.serialize_request(&other).unwrap();
-        assert!(check_signing_request(other.der(), &client).unwrap_err().contains("ECDSA P-256"));
+        assert!(check_signing_request(other.der(), &client).unwrap_err().to_string().contains("ECDSA P-256"));
         let mut forged = build_signing_request(&client, |_| {});
         let last = forged.len() - 1;
         forged[last] ^= 1;
-        assert!(check_signing_request(&forged, &client).unwrap_err().contains("own ECDSA P-256 key"));
+        assert!(check_signing_request(&forged, &client).unwrap_err().to_string().contains("own ECDSA P-256 key"));
     }
 
     #[test]
@@ -211,7 +229,7 @@ mod tests {
         let request = build_signing_request(&CertificateSpec { organizations: vec![], ..client.clone() }, |params| {
             params.distinguished_name.push(DnType::OrganizationalUnitName, "system:nodes");
         });
-        assert!(check_signing_request(&request, &client).unwrap_err().starts_with("expected the subject"));
+        assert!(check_signing_request(&request, &client).unwrap_err().to_string().starts_with("expected the subject"));
     }
 
     #[test]
@@ -220,7 +238,7 @@ mod tests {
         let request =
             build_signing_request(&serving, |params| params.key_usages.push(rcgen::KeyUsagePurpose::KeyCertSign));
         assert_eq!(
-            check_signing_request(&request, &serving).unwrap_err(),
+            check_signing_request(&request, &serving).unwrap_err().to_string(),
             "expected the subject's alternative names as the only requested extension"
         );
     }
@@ -232,7 +250,7 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let request = convert_spec(&serving).serialize_request_with_attributes(&key, vec![set_of_null]).unwrap();
         assert_eq!(
-            check_signing_request(request.der(), &serving).unwrap_err(),
+            check_signing_request(request.der(), &serving).unwrap_err().to_string(),
             "expected one list of requested extensions at most, found more attributes"
         );
     }
@@ -260,7 +278,7 @@ mod tests {
             check_signing_request(&[&[0x30, 0x82][..], &length, &body].concat(), &client)
         };
         assert_eq!(check(info, SHA256, 0), Ok([P256_PREFIX, key.public_key_raw()].concat()));
-        let rejected = Err("expected a signature by the request's own ECDSA P-256 key".to_owned());
+        let rejected = Err(SigningRequestError::Signature);
         assert_eq!(check(info, SHA384, 0), rejected);
         assert_eq!(check(info, SHA256_WITH_PARAMETERS, 0), rejected);
         assert_eq!(check(info, SHA256, 1), rejected);

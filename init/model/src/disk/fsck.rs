@@ -1,5 +1,7 @@
 //! Checks the file system of `/var` before it is mounted: the flags for e2fsck and the meaning of its exit code.
 
+use crate::disk::var_error::VarError;
+
 /// Returns e2fsck's flags as requested on the kernel command line (`fsck.mode=`, `fsck.repair=`;
 /// systemd-fsck@.service(8)), or `None` if the check is disabled. By default, e2fsck makes only the repairs that need
 /// no decision, and checks thoroughly only if the file system was not cleanly unmounted.
@@ -42,10 +44,12 @@ const CHECK_FAILED: i32 = 8 | 16 | 32 | 128;
 /// Evaluates e2fsck's exit code, which is `None` if a signal ended e2fsck, and its output.
 ///
 /// # Errors
-/// The file system has uncorrected errors. The error holds the end of e2fsck's output.
-pub fn evaluate_fsck(code: Option<i32>, output: &str) -> Result<FsckOutcome, String> {
+/// The file system on `device` has uncorrected errors.
+pub fn evaluate_fsck(device: &str, code: Option<i32>, output: &str) -> Result<FsckOutcome, VarError> {
     match code {
-        Some(code) if code & ERRORS_LEFT != 0 => Err(last_lines(output)),
+        Some(code) if code & ERRORS_LEFT != 0 => {
+            Err(VarError::Damaged { device: device.to_owned(), fsck_output: last_lines(output) })
+        }
         Some(code) if code & CHECK_FAILED != 0 => Ok(FsckOutcome::NotChecked(last_lines(output))),
         Some(_) => Ok(FsckOutcome::Passed),
         None => Ok(FsckOutcome::NotChecked("a signal ended it".to_owned())),
@@ -87,18 +91,22 @@ mod tests {
         let output = "one\n\n two\n/dev/vda6: Resize inode not valid.\n/dev/vda6: UNEXPECTED INCONSISTENCY; RUN fsck MANUALLY.\n";
         let last = "two; /dev/vda6: Resize inode not valid.; /dev/vda6: UNEXPECTED INCONSISTENCY; RUN fsck MANUALLY.";
         for code in [0, 1, 2, 3] {
-            assert_eq!(evaluate_fsck(Some(code), output), Ok(FsckOutcome::Passed), "{code}");
+            assert_eq!(evaluate_fsck("vda6", Some(code), output), Ok(FsckOutcome::Passed), "{code}");
         }
         for code in [4, 5, 12] {
-            assert_eq!(evaluate_fsck(Some(code), output), Err(last.to_owned()), "{code}");
+            assert_eq!(
+                evaluate_fsck("vda6", Some(code), output),
+                Err(VarError::Damaged { device: "vda6".to_owned(), fsck_output: last.to_owned() }),
+                "{code}"
+            );
         }
         for code in [8, 9, 16, 32, 128] {
             assert_eq!(
-                evaluate_fsck(Some(code), ""),
+                evaluate_fsck("vda6", Some(code), ""),
                 Ok(FsckOutcome::NotChecked("it printed nothing".to_owned())),
                 "{code}"
             );
         }
-        assert!(matches!(evaluate_fsck(None, output), Ok(FsckOutcome::NotChecked(_))));
+        assert!(matches!(evaluate_fsck("vda6", None, output), Ok(FsckOutcome::NotChecked(_))));
     }
 }

@@ -45,14 +45,19 @@ impl<T> Fact<T> {
             Fact::Unknown(_) => None,
         }
     }
+
+    /// Derives another fact, which is unknown for the same reason if this one is.
+    pub fn and_then<U, E: ToString>(&self, derive: impl FnOnce(&T) -> Result<U, E>) -> Fact<U> {
+        match self {
+            Fact::Known(value) => derive(value).into(),
+            Fact::Unknown(reason) => Fact::Unknown(reason.clone()),
+        }
+    }
 }
 
-impl<T> From<Result<T, String>> for Fact<T> {
-    fn from(result: Result<T, String>) -> Self {
-        match result {
-            Ok(value) => Fact::Known(value),
-            Err(reason) => Fact::Unknown(reason),
-        }
+impl<T, E: ToString> From<Result<T, E>> for Fact<T> {
+    fn from(result: Result<T, E>) -> Self {
+        result.map_or_else(|error| Fact::Unknown(error.to_string()), Fact::Known)
     }
 }
 
@@ -184,9 +189,8 @@ pub struct ReleaseMount {
     pub fs_type: Option<String>,
     /// True if it is read-only.
     pub read_only: bool,
-    /// What `kubeboot slot` recorded about this release; none without a record, an error in words if the record can't
-    /// be used.
-    pub record: Option<Result<ActiveRelease, String>>,
+    /// What `kubeboot slot` recorded about this release; none without a record.
+    pub record: Option<Fact<ActiveRelease>>,
     /// Programs that a release must have and this one lacks.
     pub missing_programs: Vec<String>,
 }

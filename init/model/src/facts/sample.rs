@@ -61,7 +61,7 @@ pub fn facts() -> Facts {
         release_mount: Fact::Known(crate::facts::ReleaseMount {
             fs_type: Some("erofs".into()),
             read_only: true,
-            record: Some(Ok(active_release())),
+            record: Some(Fact::Known(active_release())),
             missing_programs: vec![],
         }),
     }

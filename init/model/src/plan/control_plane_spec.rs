@@ -11,6 +11,7 @@ use crate::certificates::{
     ParsedCertificate, UnixSeconds, admin, verification,
 };
 use crate::etcd::Membership;
+use crate::facts::Fact;
 use crate::kubernetes::{self, kubeconfig};
 use crate::paths;
 use crate::plan::common_steps::make_write_step;
@@ -195,9 +196,9 @@ impl ControlPlanePlanner<'_> {
             ];
             for (size, path, description) in parts {
                 let problem = match size {
-                    Ok(0) => "missing or empty",
-                    Ok(_) => continue,
-                    Err(reason) => reason,
+                    Fact::Known(0) => "missing or empty",
+                    Fact::Known(_) => continue,
+                    Fact::Unknown(reason) => reason,
                 };
                 let (path, description, problem) = (path.to_owned(), description.to_owned(), problem.to_owned());
                 return Err(StateError::EtcdDataMissing { path, description, problem });
@@ -208,8 +209,8 @@ impl ControlPlanePlanner<'_> {
         // which etcd never elects a leader. So etcd starts again from nothing, unless it was told to join other
         // members.
         let was_started = self.observed.exists(paths::ETCD_MEMBER) && !self.observed.exists(paths::ETCD_MEMBERSHIP);
-        let is_empty =
-            matches!((&etcd.database, &etcd.wal), (Ok(0..=MAX_EMPTY_DATABASE_SIZE), Ok(0..=MAX_EMPTY_WAL_SIZE)));
+        let is_empty = matches!(etcd.database, Fact::Known(0..=MAX_EMPTY_DATABASE_SIZE))
+            && matches!(etcd.wal, Fact::Known(0..=MAX_EMPTY_WAL_SIZE));
         let reason = "a power cut interrupted etcd's first start, and it holds no data yet".to_owned();
         Ok((was_started && is_empty).then(|| PlanStep::Remove { path: paths::ETCD_MEMBER.to_owned(), reason }))
     }

@@ -5,6 +5,8 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
+use crate::facts::Fact;
+
 /// What was observed at one path.
 #[derive(Clone, PartialEq, Eq)]
 pub enum ObservedEntry {
@@ -45,16 +47,13 @@ impl fmt::Debug for ObservedEntry {
     }
 }
 
-/// Size of a part of etcd's data in bytes, or why it is unknown. The size is 0 if the part is missing or empty.
-pub type DataSize = Result<u64, String>;
-
-/// How much data etcd has. kubeboot does not read the data itself.
+/// How much data etcd has, in bytes: 0 for a part that is missing or empty. kubeboot does not read the data itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdDataSize {
     /// The disk space that the database uses.
-    pub database: DataSize,
+    pub database: Fact<u64>,
     /// The bytes written to all files of the write-ahead log. Long files are not counted to the end.
-    pub wal: DataSize,
+    pub wal: Fact<u64>,
 }
 
 /// What was observed at each path. A path that was not observed counts as missing.
@@ -66,7 +65,7 @@ pub struct ObservedFiles {
 
 impl Default for ObservedFiles {
     fn default() -> Self {
-        ObservedFiles { entries: BTreeMap::new(), etcd: EtcdDataSize { database: Ok(0), wal: Ok(0) } }
+        ObservedFiles { entries: BTreeMap::new(), etcd: EtcdDataSize { database: Fact::Known(0), wal: Fact::Known(0) } }
     }
 }
 

@@ -10,6 +10,7 @@ use crate::certificates::{CertificateFiles, DAY, UnixSeconds, Validity, Validity
 use crate::cluster_records::NodeRecord;
 use crate::cluster_records::statement::NodeStatement;
 use crate::etcd::Membership;
+use crate::facts::Fact;
 use crate::kubernetes::{self, encryption, kubeconfig, sample};
 use crate::paths;
 use crate::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
@@ -167,7 +168,7 @@ impl Machine {
 
     fn with_etcd_data(&self, database: u64, wal: u64) -> Self {
         let mut machine = self.with_entry(paths::ETCD_MEMBER, ObservedEntry::Directory { mode: 0o700 });
-        machine.files.set_etcd(EtcdDataSize { database: Ok(database), wal: Ok(wal) });
+        machine.files.set_etcd(EtcdDataSize { database: Fact::Known(database), wal: Fact::Known(wal) });
         machine
     }
 
@@ -307,7 +308,7 @@ fn ready_node_or_voter_needs_both_parts_of_the_etcd_data() {
 
 #[test]
 fn machine_without_files_has_no_etcd_data() {
-    assert_eq!(ObservedFiles::default().etcd(), &EtcdDataSize { database: Ok(0), wal: Ok(0) });
+    assert_eq!(ObservedFiles::default().etcd(), &EtcdDataSize { database: Fact::Known(0), wal: Fact::Known(0) });
 }
 
 #[test]

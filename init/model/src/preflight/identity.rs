@@ -1,5 +1,6 @@
 //! Checks of the active release, the machine-id and the host name.
 
+use crate::facts::Fact;
 use crate::facts::{choose_node_name, choose_platform_name, find_rfc1123_problem};
 use crate::paths;
 use crate::preflight::{CheckContext, CheckOutcome, Finding, check_if_known, error, warning};
@@ -22,11 +23,11 @@ pub(super) fn check_active_release(context: &CheckContext) -> CheckOutcome {
             ));
         }
         match &mount.record {
-            Some(Ok(record)) => findings.extend(record.skipped.iter().map(|skipped| {
+            Some(Fact::Known(record)) => findings.extend(record.skipped.iter().map(|skipped| {
                 let problem = format!("{} was passed over: {}", skipped.location, skipped.reason);
                 warning(problem, format!("none is needed now: {} runs instead", record.location))
             })),
-            Some(Err(reason)) => {
+            Some(Fact::Unknown(reason)) => {
                 findings.push(error(reason.clone(), "restart the machine: kubeboot-slot writes a new one"))
             }
             None => findings.push(error(format!("{} is missing", paths::ACTIVE_RELEASE), see_reason)),

@@ -105,14 +105,14 @@ const CASES: &[(&str, &str, Role, &str, Change)] = &[
     }),
     ("active-release", "error", Role::Worker, "a torn record", |facts, _| {
         if let Fact::Known(mount) = &mut facts.release_mount {
-            mount.record = Some(Err("/run/kubeboot/active-release.json can't be parsed: EOF".into()));
+            mount.record = Some(Fact::Unknown("/run/kubeboot/active-release.json can't be parsed: EOF".into()));
         }
     }),
     ("active-release", "warning", Role::Worker, "another release was meant", |facts, _| {
         if let Fact::Known(mount) = &mut facts.release_mount {
             let reason = "its signature does not verify".into();
             let skipped = vec![SkippedRelease { location: slots::ReleaseLocation::Slot(slots::Slot::A), reason }];
-            mount.record = Some(Ok(slots::ActiveRelease { skipped, ..sample::active_release() }));
+            mount.record = Some(Fact::Known(slots::ActiveRelease { skipped, ..sample::active_release() }));
         }
     }),
     ("machine-id", "error", Role::Worker, "uninitialized", |facts, _| {

@@ -17,11 +17,11 @@ pub const MAX_KEYS: usize = 16;
 pub struct KeyId(u64);
 
 impl TryFrom<String> for KeyId {
-    type Error = String;
+    type Error = SignatureError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, SignatureError> {
         let id = u64::from_str_radix(&text, 16).ok().filter(|_| text.len() == 16);
-        id.map(KeyId).ok_or_else(|| "expected a key id of 16 hexadecimal digits".to_owned())
+        id.map(KeyId).ok_or(SignatureError::BadKeyId)
     }
 }
 
@@ -76,6 +76,8 @@ pub enum SignatureError {
         /// The line's number, counted from 1.
         line: usize,
     },
+    #[error("expected a key id of 16 hexadecimal digits")]
+    BadKeyId,
     /// The key file has no key, or too many.
     #[error("the release keys file has {count} keys. Expected 1 to {MAX_KEYS}")]
     KeyCount {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::kubernetes::kubelet::is_same_taint;
+use crate::newer_data::ReadError;
 use crate::release::manifest::Digest;
 use crate::revision::Values;
 use crate::settings::addons::find_address_conflict;
@@ -39,7 +40,7 @@ impl Overlay {
     ///
     /// # Errors
     /// The overlay has a value that no valid text gives.
-    pub fn apply_to(&self, own: &Settings) -> Result<Settings, String> {
+    pub fn apply_to(&self, own: &Settings) -> Result<Settings, ReadError> {
         // The keys of a newer kubeboot wait for it.
         let may_change = |key: &str| {
             key == CREDENTIALS_KEY || keys::find_key(key).is_some_and(|key| !matches!(key.effect, Effect::Never(_)))
@@ -56,13 +57,13 @@ impl Overlay {
             }
         }
         let mut settings: Settings =
-            serde_json::from_value(all).map_err(|_| "a value has another type than its key")?;
+            serde_json::from_value(all).map_err(|_| "a value has another type than its key".to_owned())?;
         settings.revision = self.digest;
         let taints = &mut settings.node.taints;
         let kept = own.node.taints.iter().filter(|own| !taints.iter().any(|taint| is_same_taint(taint, own)));
         taints.extend(kept.cloned().collect::<Vec<_>>());
         validate_stored_settings(&settings).map_err(|errors| errors[0].to_string())?;
-        find_address_conflict(&settings, &[]).map_or(Ok(settings), |conflict| Err(conflict.to_string()))
+        find_address_conflict(&settings, &[]).map_or(Ok(settings), |conflict| Err(conflict.to_string().into()))
     }
 
     /// Returns the value that all layers together give to each key.

@@ -40,14 +40,14 @@ impl Revision {
         };
         let mut parts = vec![Part { values: parse_values(&top, &mut errors), ..Part::default() }];
         for mut group in groups {
-            let selector = parse_selector(&take_entry(&mut group, "match").unwrap_or_default());
+            let selector = parse_selector(&take_entry(&mut group, "match").unwrap_or_default(), group.line);
             let values = parse_values(&group, &mut errors);
             let expected = "it before the first [[nodes]], because add-ons belong to the whole cluster";
             let misplaced = SELECTION_KEYS.iter().filter(|key| values.contains_key(**key));
             errors.extend(misplaced.map(|key| build_error(key, group.line, "a value for some nodes", expected)));
             match selector {
                 Ok(part) => parts.push(Part { values, ..part }),
-                Err(actual) => errors.push(build_error("nodes", group.line, actual, EXPECTED_MATCH)),
+                Err(error) => errors.push(*error),
             }
         }
         errors.extend(find_circular_label(&parts));
@@ -68,17 +68,17 @@ fn take_entry(map: &mut DocumentNode, name: &str) -> Option<DocumentNode> {
     entries.extract_if(.., |(found, _)| found == name).next().map(|(_, node)| node)
 }
 
-/// The error completes "found …".
-fn parse_selector(selector: &DocumentNode) -> Result<Part, String> {
-    let DocumentValue::Map(entries) = &selector.value else { return Err("a part without match".to_owned()) };
+fn parse_selector(selector: &DocumentNode, line: Option<u32>) -> Result<Part, Box<SettingError>> {
+    let reject = |actual: &str| Box::new(build_error("nodes", line, actual, EXPECTED_MATCH));
+    let DocumentValue::Map(entries) = &selector.value else { return Err(reject("a part without match")) };
     let read = |node: &DocumentNode, is_valid: fn(&str) -> bool| match node.as_text() {
         Some(text) if is_valid(text) => Ok(text.to_owned()),
-        text => Err(text.map_or_else(|| node.kind().to_owned(), quote_input)),
+        text => Err(reject(&text.map_or_else(|| node.kind().to_owned(), quote_input))),
     };
     let mut part = Part::default();
     for (key, node) in entries {
         match (key.as_str(), &node.value) {
-            ("names" | "labels", _) if node.is_empty() => return Err(format!("an empty match.{key}")),
+            ("names" | "labels", _) if node.is_empty() => return Err(reject(&format!("an empty match.{key}"))),
             ("names", DocumentValue::List(names)) => {
                 part.names = names.iter().map(|name| read(name, syntax::is_node_name)).collect::<Result<_, _>>()?;
             }
@@ -89,10 +89,10 @@ fn parse_selector(selector: &DocumentNode) -> Result<Part, String> {
                     part.labels.insert(name, read(value, syntax::is_label_value)?);
                 }
             }
-            _ => return Err(format!("{} with {}", quote_input(&format!("match.{key}")), node.kind())),
+            _ => return Err(reject(&format!("{} with {}", quote_input(&format!("match.{key}")), node.kind()))),
         }
     }
-    if entries.is_empty() { Err("an empty match".to_owned()) } else { Ok(part) }
+    if entries.is_empty() { Err(reject("an empty match")) } else { Ok(part) }
 }
 
 fn parse_values(group: &DocumentNode, errors: &mut Vec<SettingError>) -> Values {

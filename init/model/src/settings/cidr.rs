@@ -71,33 +71,40 @@ impl From<Cidr> for String {
     }
 }
 
-impl TryFrom<String> for Cidr {
-    type Error = String;
+/// Why a text is no [`Cidr`]. Each message completes "expected …".
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CidrError {
+    #[error("an address block such as 10.244.0.0/16")]
+    Syntax,
+    #[error("a prefix of at most {0} bits")]
+    LongPrefix(u8),
+    #[error("the block's first address: {0}")]
+    HostBits(Cidr),
+}
 
-    fn try_from(text: String) -> Result<Self, String> {
+impl TryFrom<String> for Cidr {
+    type Error = CidrError;
+
+    fn try_from(text: String) -> Result<Self, CidrError> {
         text.parse()
     }
 }
 
 impl FromStr for Cidr {
-    /// What was expected, as text.
-    type Err = String;
+    type Err = CidrError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let expected = || "an address block such as 10.244.0.0/16".to_owned();
-        let (address, prefix) = text.split_once('/').ok_or_else(expected)?;
-        let address: IpAddr = address.parse().map_err(|_| expected())?;
-        if !prefix.bytes().all(|b| b.is_ascii_digit()) {
-            return Err(expected());
-        }
-        let prefix: u8 = prefix.parse().map_err(|_| expected())?;
+    fn from_str(text: &str) -> Result<Self, CidrError> {
+        let is_number = |(_, prefix): &(&str, &str)| prefix.bytes().all(|b| b.is_ascii_digit());
+        let (address, prefix) = text.split_once('/').filter(is_number).ok_or(CidrError::Syntax)?;
+        let address: IpAddr = address.parse().map_err(|_| CidrError::Syntax)?;
+        let prefix: u8 = prefix.parse().map_err(|_| CidrError::Syntax)?;
         let width = IpNet::from(address).max_prefix_len();
         if prefix > width {
-            return Err(format!("a prefix of at most {width} bits"));
+            return Err(CidrError::LongPrefix(width));
         }
         let block = Cidr::containing(address, prefix);
         if block.address != address {
-            return Err(format!("the block's first address: {block}"));
+            return Err(CidrError::HostBits(block));
         }
         Ok(block)
     }
@@ -122,7 +129,10 @@ mod tests {
 
     #[test]
     fn block_with_host_bits_is_rejected_with_its_first_address() {
-        assert_eq!("10.244.1.0/16".parse::<Cidr>(), Err("the block's first address: 10.244.0.0/16".into()));
+        assert_eq!(
+            "10.244.1.0/16".parse::<Cidr>().unwrap_err().to_string(),
+            "the block's first address: 10.244.0.0/16"
+        );
         assert!("10.0.0.0/33".parse::<Cidr>().is_err());
         assert!("10.0.0.0/+8".parse::<Cidr>().is_err());
         assert!("10.0.0.0".parse::<Cidr>().is_err());

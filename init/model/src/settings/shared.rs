@@ -97,12 +97,9 @@ pub fn render_toml(settings: &Settings) -> String {
 }
 
 /// Parses the output of [`render_toml`], and validates it as if it had been given to this machine.
-///
-/// # Errors
-/// What is wrong, as text: what was expected and what was received.
-pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
+pub fn parse_toml(text: &str) -> Result<SharedSettings, ReadError> {
     if text.len() > MAX_BYTES {
-        return Err(format!("expected at most {MAX_BYTES} bytes of settings, found {}", text.len()));
+        return Err(format!("expected at most {MAX_BYTES} bytes of settings, found {}", text.len()).into());
     }
     let object = "the cluster's configuration";
     let unreadable = |error: toml::de::Error| {
@@ -117,9 +114,9 @@ pub fn parse_toml(text: &str) -> Result<SharedSettings, String> {
         Some(toml::Value::Integer(FORMAT..=API_ADDRESS_FORMAT)) => {}
         Some(other) => {
             let known = format!("{FORMAT} to {API_ADDRESS_FORMAT}");
-            return Err(format!("the cluster's settings have format {other}; this release reads {known}"));
+            return Err(format!("the cluster's settings have format {other}; this release reads {known}").into());
         }
-        None => return Err("the cluster's settings do not say their format".to_owned()),
+        None => return Err("the cluster's settings do not say their format".to_owned().into()),
     }
     let Document { addons, pool, api_address, max_percent, cluster, network, proxy, .. } =
         table.try_into().map_err(unreadable)?;
@@ -214,7 +211,7 @@ mode = "nftables"
         let settings = Settings { addons: vec!["coredns".into()], ..crate::kubernetes::sample::dual_stack_settings() };
         assert_eq!(render_toml(&settings), DUAL_STACK_SAMPLE);
         assert_eq!(parse_valid(DUAL_STACK_SAMPLE).cluster, settings.cluster);
-        let reason = parse_toml(&DUAL_STACK_SAMPLE.replace("second-service-cidr", "other")).unwrap_err();
+        let reason = parse_toml(&DUAL_STACK_SAMPLE.replace("second-service-cidr", "other")).unwrap_err().to_string();
         assert!(reason.contains("the same IP families"), "{reason}");
     }
 
@@ -273,7 +270,7 @@ mode = "nftables"
             ("#".repeat(MAX_BYTES), "do not say their format"),
         ];
         for (text, expected) in cases {
-            let reason = parse_toml(&text).expect_err(&text);
+            let reason = parse_toml(&text).expect_err(&text).to_string();
             assert!(reason.contains(expected), "{expected}: {reason}");
         }
     }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::newer_data::parse_json;
+use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::settings::{Fragment, Inputs, Origin, SettingError, Source};
 use crate::sources::{RawSources, SecretBytes, UserDataVolume, VolumeLayout, command_line, reset};
@@ -48,8 +48,8 @@ impl Encoded {
         Encoded(STANDARD.encode(bytes))
     }
 
-    fn decode(&self) -> Result<SecretBytes, String> {
-        STANDARD.decode(&self.0).map(Zeroizing::new).map_err(|_| "a value is not base64".to_owned())
+    fn decode(&self) -> Result<SecretBytes, ReadError> {
+        STANDARD.decode(&self.0).map(Zeroizing::new).map_err(|_| "a value is not base64".to_owned().into())
     }
 }
 
@@ -83,8 +83,8 @@ pub fn carry_sources(sources: RawSources) -> RawSources {
     RawSources { carried: Some(json.into()), baked: sources.baked, problems: sources.problems, ..RawSources::default() }
 }
 
-fn decode_sources(json: &[u8]) -> Result<RawSources, String> {
-    let stored: StoredSources = parse_json(paths::CARRIED_SOURCES, json, FORMAT).map_err(|error| error.to_string())?;
+fn decode_sources(json: &[u8]) -> Result<RawSources, ReadError> {
+    let stored: StoredSources = parse_json(paths::CARRIED_SOURCES, json, FORMAT)?;
     let decode = |file: &Option<Encoded>| file.as_ref().map(Encoded::decode).transpose();
     let decode_volume = |volume: &StoredVolume| {
         let [user_data, meta_data, network_config, vendor_data, injected_file] = volume.files.each_ref().map(decode);
@@ -103,9 +103,9 @@ fn decode_sources(json: &[u8]) -> Result<RawSources, String> {
     let credentials = stored.credentials.iter().map(|(name, value)| Ok((name.clone(), value.decode()?)));
     Ok(RawSources {
         manual: decode(&stored.manual)?,
-        credentials: credentials.collect::<Result<_, String>>()?,
+        credentials: credentials.collect::<Result<_, ReadError>>()?,
         command_line: decode(&stored.command_line)?.unwrap_or_default(),
-        volumes: stored.volumes.iter().map(decode_volume).collect::<Result<_, String>>()?,
+        volumes: stored.volumes.iter().map(decode_volume).collect::<Result<_, ReadError>>()?,
         ..RawSources::default()
     })
 }

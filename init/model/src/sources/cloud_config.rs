@@ -9,6 +9,7 @@ use crate::settings::file_policy::{self, FileRejection};
 use crate::settings::redaction::redact_name;
 use crate::settings::tree::{DocumentNode, DocumentValue};
 use crate::settings::{EtcFile, Fragment, Origin, SettingError, keys, split_ssh_keys};
+use crate::sources::unpack_error::UnpackError;
 use crate::sources::{MAX_SOURCE_BYTES, gzip, network, schema};
 
 /// Most entries of a list.
@@ -273,7 +274,7 @@ fn parse_file(fragment: &mut Fragment, node: &DocumentNode) -> Option<EtcFile> {
     match contents {
         Ok(contents) => Some(EtcFile { path: path.to_owned(), mode, contents }),
         Err(actual) => {
-            let problem = SettingError::unexpected(origin_of("content"), actual, "a text in its encoding");
+            let problem = SettingError::unexpected(origin_of("content"), actual.to_string(), "a text in its encoding");
             fragment.problems.push(problem.with_key("write_files.content"));
             None
         }
@@ -334,26 +335,23 @@ pub fn parse_file_mode(text: &str) -> Option<u32> {
     (owner != 0 && is_usual(owner) && is_usual(group) && is_usual(others) && narrows).then_some(mode)
 }
 
-fn decode_content(node: Option<&DocumentNode>, encoding: &str) -> Result<Vec<u8>, String> {
+fn decode_content(node: Option<&DocumentNode>, encoding: &str) -> Result<Vec<u8>, UnpackError> {
     let content: &[u8] = match node.map(|node| (node, &node.value)) {
         None | Some((_, DocumentValue::Null)) => &[],
         Some((_, DocumentValue::Text(text))) => text.as_bytes(),
         Some((_, DocumentValue::Binary(bytes))) => bytes,
-        Some((node, _)) => return Err(format!("{} without quotes", node.kind())),
+        Some((node, _)) => return Err(UnpackError::Unquoted(node.kind().to_owned())),
     };
-    let base64 = || {
-        let encoded: Vec<u8> = content.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-        STANDARD.decode(encoded).map_err(|error| format!("base64 that can't be decoded: {error}"))
-    };
+    let base64 = || STANDARD.decode(content.iter().copied().filter(|it| !it.is_ascii_whitespace()).collect::<Vec<_>>());
     match encoding.to_ascii_lowercase().as_str() {
         "" | "text/plain" => Ok(content.to_vec()),
-        "b64" | "base64" => base64(),
+        "b64" | "base64" => Ok(base64()?),
         "gz" | "gzip" if gzip::is_gzip(content) => Ok(gzip::decompress_gzip(content)?.to_vec()),
         // Text can't contain gzip data, so this is base64.
         "gz" | "gzip" | "gz+b64" | "gz+base64" | "gzip+b64" | "gzip+base64" => {
             Ok(gzip::decompress_gzip(&base64()?)?.to_vec())
         }
-        other => Err(format!("encoding {}", crate::settings::quote_input(other))),
+        other => Err(UnpackError::UnknownMethod("encoding", crate::settings::quote_input(other))),
     }
 }
 

@@ -3,21 +3,22 @@
 use mail_parser::{MessageParser, MimeHeaders as _, PartType};
 use zeroize::Zeroizing;
 
+use crate::sources::unpack_error::UnpackError;
 use crate::sources::{MAX_SOURCE_BYTES, SecretBytes};
 
 /// Most parts of a message.
 const MAX_PARTS: usize = 64;
 
 /// Returns the content type in lower case and the decoded bytes of each part. Parts that only contain other parts are
-/// left out. An error completes "found …".
-pub fn split_mime_parts(bytes: &[u8]) -> Result<Vec<(String, SecretBytes)>, String> {
+/// left out.
+pub fn split_mime_parts(bytes: &[u8]) -> Result<Vec<(String, SecretBytes)>, UnpackError> {
     if bytes.len() > MAX_SOURCE_BYTES {
-        return Err(format!("{} bytes", bytes.len()));
+        return Err(UnpackError::TooLong(bytes.len()));
     }
     // Parses MIME's own headers only, no dates and no addresses.
-    let message = MessageParser::new().with_mime_headers().parse(bytes).ok_or("a MIME message that can't be read")?;
+    let message = MessageParser::new().with_mime_headers().parse(bytes).ok_or(UnpackError::Mime)?;
     if message.parts.len() > MAX_PARTS {
-        return Err(format!("a MIME message of {} parts, more than {MAX_PARTS}", message.parts.len()));
+        return Err(UnpackError::TooManyParts { count: message.parts.len(), max: MAX_PARTS });
     }
     let mut out = Vec::new();
     let mut total = 0;
@@ -25,22 +26,19 @@ pub fn split_mime_parts(bytes: &[u8]) -> Result<Vec<(String, SecretBytes)>, Stri
         let body: &[u8] = match &part.body {
             PartType::Text(text) | PartType::Html(text) => text.as_bytes(),
             PartType::Binary(bytes) | PartType::InlineBinary(bytes) => bytes,
-            PartType::Message(_) => return Err("a message within a MIME message".to_owned()),
+            PartType::Message(_) => return Err(UnpackError::NestedMessage),
             PartType::Multipart(_) => continue,
         };
         if part.is_encoding_problem {
-            return Err(format!("MIME part {} whose transfer encoding is broken", out.len() + 1));
+            return Err(UnpackError::TransferEncoding(out.len() + 1));
         }
         total += body.len();
         if total > MAX_SOURCE_BYTES {
-            return Err(format!("a MIME message that decodes to more than {MAX_SOURCE_BYTES} bytes"));
+            return Err(UnpackError::PartsTooLong);
         }
         out.push((read_content_type(part), Zeroizing::new(body.to_vec())));
     }
-    if out.is_empty() {
-        return Err("a MIME message without parts".to_owned());
-    }
-    Ok(out)
+    if out.is_empty() { Err(UnpackError::NoParts) } else { Ok(out) }
 }
 
 fn read_content_type(part: &mail_parser::MessagePart<'_>) -> String {

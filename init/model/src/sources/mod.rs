@@ -17,6 +17,7 @@ pub(crate) mod network;
 pub mod reset;
 pub(crate) mod schema;
 mod source_files;
+mod unpack_error;
 mod user_data;
 mod volume;
 

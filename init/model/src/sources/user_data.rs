@@ -168,12 +168,12 @@ fn read_in_format(
         }
         DocumentFormat::Gzip => match gzip::unpack_within_limit(fragment, || gzip::decompress_gzip(bytes)) {
             Some(Ok(inner)) => read_document(fragment, &inner, nesting_left - 1, part),
-            Some(Err(actual)) => add_error(fragment, actual),
+            Some(Err(error)) => add_error(fragment, error.to_string()),
             None => {}
         },
         DocumentFormat::Mime => match mime::split_mime_parts(bytes.trim_ascii_start()) {
             Ok(parts) => read_mime_parts(fragment, &parts, nesting_left - 1, part.is_vendor_data()),
-            Err(actual) => add_error(fragment, actual),
+            Err(error) => add_error(fragment, error.to_string()),
         },
         DocumentFormat::CloudConfig => read_cloud_config(fragment, bytes),
         DocumentFormat::Kubeboot => read_toml_or_yaml(fragment, bytes),

@@ -131,15 +131,20 @@ impl ClientExchange {
 /// The error for the client: the frame is no request, comes from another release, or asks for something that is not
 /// allowed.
 pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, RequestError> {
-    let unreadable = |reason: String| {
+    let unreadable = |reason: &str| {
         RequestError::new(Exit::BadInput, UNREADABLE_REQUEST, reason, "use the kubeboot of its release.")
     };
     let body = match Frame::decode(bytes) {
         Ok(Frame::Request(body)) => body,
-        Ok(other) => return Err(unreadable(format!("expected a request, found {}", other.name()))),
-        Err(error) => return Err(unreadable(error.to_string())),
+        Ok(other) => return Err(unreadable(&format!("expected a request, found {}", other.name()))),
+        Err(error) => return Err(unreadable(&error.to_string())),
     };
-    let request = AdminRequest::from_json(&body).map_err(unreadable)?;
+    let request = AdminRequest::from_json(&body).map_err(|category| match category {
+        serde_json::error::Category::Data => {
+            unreadable("it has a request, a field or a value that this release does not know")
+        }
+        _ => unreadable("it is not JSON"),
+    })?;
     request.validate()?;
     Ok(request)
 }

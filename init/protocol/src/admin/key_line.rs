@@ -22,22 +22,37 @@ pub struct AdminKeyLine {
     pub comment: String,
 }
 
+/// Why a text is not an admin's key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum KeyLineError {
+    #[error("expected an ssh public key of at most {MAX_LINE_LENGTH} bytes, found {0}")]
+    TooLong(usize),
+    #[error("expected an ssh public key, \"type base64 [comment]\"")]
+    Syntax,
+    #[error("this ssh key can't be an admin key: {0}")]
+    Unsupported(ssh::SshSignatureError),
+    #[error("the line says {stated}, but its key is of type {kind}")]
+    WrongType { stated: String, kind: &'static str },
+    #[error("expected an ssh public key, found a private one; the public key's file ends in .pub")]
+    PrivateKey,
+    #[error("expected an ssh public key, found none")]
+    NoKey,
+    #[error("expected one ssh public key, found {0}")]
+    SeveralKeys(usize),
+}
+
 impl AdminKeyLine {
     /// Parses `type base64 [comment]`, for the key types whose signatures kubeboot accepts.
-    ///
-    /// # Errors
-    /// A message for people: what was expected, and what the line has.
-    pub fn parse(line: &str) -> Result<Self, String> {
+    pub fn parse(line: &str) -> Result<Self, KeyLineError> {
         if line.len() > MAX_LINE_LENGTH {
-            return Err(format!("expected an ssh public key of at most {MAX_LINE_LENGTH} bytes, found {}", line.len()));
+            return Err(KeyLineError::TooLong(line.len()));
         }
         let mut words = line.split_whitespace();
-        let syntax_error = || "expected an ssh public key, \"type base64 [comment]\"".to_owned();
-        let (Some(stated_kind), Some(encoded)) = (words.next(), words.next()) else { return Err(syntax_error()) };
-        let key = STANDARD.decode(encoded).map_err(|_| syntax_error())?;
-        let kind = ssh::check_key_type(&key).map_err(|error| format!("this ssh key can't be an admin key: {error}"))?;
+        let (stated_kind, encoded) = words.next().zip(words.next()).ok_or(KeyLineError::Syntax)?;
+        let key = STANDARD.decode(encoded).map_err(|_| KeyLineError::Syntax)?;
+        let kind = ssh::check_key_type(&key).map_err(KeyLineError::Unsupported)?;
         if kind != stated_kind {
-            return Err(format!("the line says {stated_kind}, but its key is of type {kind}"));
+            return Err(KeyLineError::WrongType { stated: stated_kind.to_owned(), kind });
         }
         let visible = words.map(|word| word.chars().filter(|c| !c.is_control()).collect::<String>());
         let comment: Vec<String> = visible.filter(|word| !word.is_empty()).collect();
@@ -51,19 +66,14 @@ impl AdminKeyLine {
     }
 
     /// Parses the text of a file that has one key.
-    ///
-    /// # Errors
-    /// Those of [`parse`](Self::parse), and a file with no key or several.
-    pub fn from_file_text(text: &str) -> Result<Self, String> {
+    pub fn from_file_text(text: &str) -> Result<Self, KeyLineError> {
         if text.contains("PRIVATE KEY-----") {
-            return Err(
-                "expected an ssh public key, found a private one; the public key's file ends in .pub".to_owned()
-            );
+            return Err(KeyLineError::PrivateKey);
         }
         match split_key_lines(text)[..] {
-            [] => Err("expected an ssh public key, found none".to_owned()),
+            [] => Err(KeyLineError::NoKey),
             [line] => Self::parse(line),
-            ref lines => Err(format!("expected one ssh public key, found {}", lines.len())),
+            ref lines => Err(KeyLineError::SeveralKeys(lines.len())),
         }
     }
 

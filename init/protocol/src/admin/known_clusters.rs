@@ -5,6 +5,7 @@
 //! client that names the cluster's fingerprint. So the user gives the fingerprint once, and this file remembers it.
 
 use model::hex::{decode_hex, encode_hex};
+use model::newer_data::ReadError;
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 
@@ -118,14 +119,14 @@ impl KnownClusters {
     ///
     /// # Errors
     /// The number of the line that can't be read.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ReadError> {
         let mut clusters = Vec::new();
         for (number, line) in text.lines().enumerate() {
             let fields: Vec<&str> = line.split_whitespace().collect();
             match fields.as_slice() {
                 [] => {}
                 [first, ..] if first.starts_with('#') => {}
-                _ if clusters.len() >= MAX_LINES => return Err(format!("more than {MAX_LINES} lines")),
+                _ if clusters.len() >= MAX_LINES => return Err(format!("more than {MAX_LINES} lines").into()),
                 [host, cluster_id, fingerprint] => {
                     let fingerprint = parse_fingerprint(fingerprint)
                         .filter(|_| is_cluster_id(cluster_id))
@@ -136,7 +137,7 @@ impl KnownClusters {
                         fingerprint,
                     });
                 }
-                _ => return Err(format!("line {} can't be read", number + 1)),
+                _ => return Err(format!("line {} can't be read", number + 1).into()),
             }
         }
         Ok(KnownClusters { clusters })

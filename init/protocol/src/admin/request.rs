@@ -284,15 +284,9 @@ impl AdminRequest {
     /// Decodes what [`AdminRequest::to_json`] returned.
     ///
     /// # Errors
-    /// A message for people that does not quote the input.
-    pub fn from_json(body: &[u8]) -> Result<Self, String> {
-        serde_json::from_slice(body).map_err(|error| {
-            use serde_json::error::Category;
-            match error.classify() {
-                Category::Data => "it has a request, a field or a value that this release does not know".to_owned(),
-                _ => "it is not JSON".to_owned(),
-            }
-        })
+    /// Only the kind of the parser's error, whose message may quote the input.
+    pub fn from_json(body: &[u8]) -> Result<Self, serde_json::error::Category> {
+        serde_json::from_slice(body).map_err(|error| error.classify())
     }
 
     /// Checks the request's limits. The client and the node both do this.
@@ -343,7 +337,7 @@ impl AdminRequest {
             },
             AdminRequest::AdminAdd { key } => match AdminKeyLine::parse(key) {
                 Ok(_) => Ok(()),
-                Err(reason) => reject(reason, "give the line of a file such as ~/.ssh/id_ed25519.pub."),
+                Err(error) => reject(error.to_string(), "give the line of a file such as ~/.ssh/id_ed25519.pub."),
             },
             AdminRequest::AdminRemove { key, .. } if key.len() > MAX_LINE_LENGTH => {
                 reject("this is not a key".to_owned(), "take its fingerprint from: kubeboot admin list")

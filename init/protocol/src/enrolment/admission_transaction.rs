@@ -18,6 +18,7 @@
 
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{self, NodeObject, TokenObject};
+use model::newer_data::ReadError;
 use model::token::SECRET_LENGTH;
 use serde_json::Value;
 
@@ -138,8 +139,8 @@ impl AdmissionTransaction {
     /// Returns what to do after an answer from the API server.
     ///
     /// # Errors
-    /// An object was not written by kubeboot; with a description.
-    pub fn handle_response(&mut self, response: ApiResponse) -> Result<TransactionStep, String> {
+    /// An object was not written by this kubeboot.
+    pub fn handle_response(&mut self, response: ApiResponse) -> Result<TransactionStep, ReadError> {
         let state = std::mem::replace(&mut self.state, State::Ended);
         Ok(match (state, response) {
             (State::GettingToken(id), ApiResponse::Object(Some(token))) => self.reserve_use(id, &token)?,
@@ -226,7 +227,7 @@ impl AdmissionTransaction {
         objects::format_token_holder(&self.admission.node.public_key, &self.admission.node.name)
     }
 
-    fn reserve_use(&mut self, id: [u8; SECRET_LENGTH], token: &Value) -> Result<TransactionStep, String> {
+    fn reserve_use(&mut self, id: [u8; SECRET_LENGTH], token: &Value) -> Result<TransactionStep, ReadError> {
         let (mut token, holder) = (TokenObject::from_json(token)?, self.token_holder());
         if token.record.id() != id {
             return Ok(TransactionStep::Finished(TransactionOutcome::Conflict));
@@ -301,7 +302,7 @@ impl AdmissionTransaction {
         }
     }
 
-    fn release_use(&mut self, id: [u8; SECRET_LENGTH], token: &Value) -> Result<TransactionStep, String> {
+    fn release_use(&mut self, id: [u8; SECRET_LENGTH], token: &Value) -> Result<TransactionStep, ReadError> {
         let (mut token, holder) = (TokenObject::from_json(token)?, self.token_holder());
         if token.holders.get(&holder) != Some(&self.attempt_id) {
             return Ok(TransactionStep::Finished(TransactionOutcome::Conflict));

@@ -1,5 +1,6 @@
 //! The client side of the enrolment of a machine that wants to become a node, or of a node that rejoins.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use model::certificates::{Sign, UnixSeconds, profile, signing_request, verification};
@@ -226,7 +227,7 @@ impl<'a> JoinHandshake<'a> {
         if !grant.matches_role() || expected_role.is_some_and(|role| role != grant.role) {
             return Err(HandshakeError::InvalidGrant("it does not match the machine's role".to_owned()));
         }
-        self.check_certificates(now, &grant).map_err(HandshakeError::InvalidGrant)?;
+        self.check_certificates(now, &grant)?;
         if let Some(statement) = &grant.statement {
             let cluster_id = decode_hex(&server.cluster.id).unwrap_or_default();
             statement
@@ -241,24 +242,21 @@ impl<'a> JoinHandshake<'a> {
 
     /// Checks that the certificates are for this machine's keys, have the expected content, and were issued by the
     /// authorities in the grant.
-    fn check_certificates(&self, now: UnixSeconds, grant: &Grant) -> Result<(), String> {
+    fn check_certificates(&self, now: UnixSeconds, grant: &Grant) -> Result<(), HandshakeError> {
         let expected = profile::build_node_specs(&self.machine.name, self.machine.address, &self.node_key.public_key());
         for (((leaf, spec), certificate), own_request) in
             expected.into_iter().zip(&grant.certificates).zip(&self.machine.certificate_requests)
         {
-            let describe = |reason: String| format!("{leaf}: {reason}");
-            let parse = |pem: &str| {
-                verification::parse_certificate(pem.as_bytes()).map_err(|error| describe(error.to_string()))
-            };
+            let reject = |reason: &dyn Display| HandshakeError::InvalidGrant(format!("{leaf}: {reason}"));
+            let parse = |pem: &str| verification::parse_certificate(pem.as_bytes()).map_err(|error| reject(&error));
             let authority = grant.authorities.iter().find(|(authority, _)| *authority == spec.authority);
-            let (_, authority) = authority.ok_or_else(|| describe("its authority was not sent".to_owned()))?;
+            let (_, authority) = authority.ok_or_else(|| reject(&"its authority was not sent"))?;
             let (certificate, authority) = (parse(certificate)?, parse(authority)?);
-            let key = signing_request::check_signing_request(own_request, &spec).map_err(describe)?;
+            let key = signing_request::check_signing_request(own_request, &spec).map_err(|error| reject(&error))?;
             if !key.ends_with(&certificate.public_key) {
-                return Err(describe("it is for another key".to_owned()));
+                return Err(reject(&"it is for another key"));
             }
-            verification::verify_leaf(&certificate, &authority, &spec, now)
-                .map_err(|error| describe(error.to_string()))?;
+            verification::verify_leaf(&certificate, &authority, &spec, now).map_err(|error| reject(&error))?;
         }
         Ok(())
     }

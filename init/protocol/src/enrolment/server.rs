@@ -409,7 +409,7 @@ impl<'a> ServerHandshake<'a> {
             request.address,
             &request.node_key,
         )
-        .map_err(RejectionReason::InvalidCertificateRequest)?
+        .map_err(|error| RejectionReason::InvalidCertificateRequest(error.to_string()))?
         .into_iter()
         .map(|(leaf, spec, spki)| CertificateOrder { leaf, spec, spki })
         .collect();

@@ -1,5 +1,6 @@
 //! The files in which a node keeps its mesh state: the mesh key with its epoch, and the generation.
 
+use model::newer_data::ReadError;
 use zeroize::Zeroizing;
 
 use crate::mesh::keys::MeshKey;
@@ -20,14 +21,14 @@ pub fn encode_key(key: &MeshKey) -> Zeroizing<Vec<u8>> {
 /// Reads a mesh key's file.
 ///
 /// # Errors
-/// A message for people: the length is wrong, or the epoch is 0.
-pub fn decode_key(bytes: &[u8]) -> Result<MeshKey, String> {
+/// The length is wrong, or the epoch is 0.
+pub fn decode_key(bytes: &[u8]) -> Result<MeshKey, ReadError> {
     let wrong_length = || format!("expected {KEY_FILE_LENGTH} bytes, found {}", bytes.len());
     let (epoch, secret) = bytes.split_first_chunk().ok_or_else(wrong_length)?;
     let secret: &[u8; 32] = secret.try_into().map_err(|_| wrong_length())?;
     let epoch = u64::from_be_bytes(*epoch);
     if epoch < FIRST_EPOCH {
-        return Err("its epoch is 0, and a cluster's first key has 1".to_owned());
+        return Err("its epoch is 0, and a cluster's first key has 1".to_owned().into());
     }
     let mut copy = Zeroizing::new([0; 32]);
     copy.copy_from_slice(secret);
@@ -60,7 +61,7 @@ mod tests {
 
     #[test]
     fn invalid_key_files_are_reported() {
-        let error = |bytes: &[u8]| decode_key(bytes).err().expect("an invalid file");
+        let error = |bytes: &[u8]| decode_key(bytes).err().expect("an invalid file").to_string();
         for length in [0, 32, 39, 41] {
             assert_eq!(error(&vec![9; length]), format!("expected 40 bytes, found {length}"));
         }

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{self, KIND_LABEL, NAMESPACE};
 use model::hex::{decode_hex, encode_hex};
+use model::newer_data::ReadError;
 use serde_json::{Value, json};
 
 use crate::mesh::announcement::NodeId;
@@ -108,7 +109,7 @@ impl KeyRotation {
     ///
     /// # Errors
     /// A message for people that names the damaged field and the fix.
-    pub fn from_config_map(object: &Value) -> Result<Self, String> {
+    pub fn from_config_map(object: &Value) -> Result<Self, ReadError> {
         let damaged = |field: &str| {
             format!(
                 "ConfigMap {NAMESPACE}/{CONFIG_MAP_NAME} is damaged: its {field} is not what kubeboot wrote. Fix: kubectl -n \
@@ -206,7 +207,7 @@ mod tests {
         }
         let mut object = KeyRotation::default().to_config_map();
         object["data"]["removed"] = json!("0011");
-        let reason = KeyRotation::from_config_map(&object).expect_err("no id");
+        let reason = KeyRotation::from_config_map(&object).expect_err("no id").to_string();
         assert!(reason.contains("its removed") && reason.contains("delete configmap mesh-key"), "{reason}");
     }
 }

@@ -155,8 +155,7 @@ impl AdminService for ControlPlaneAdmin {
         request.validate()?;
         let summary = request.failure_summary();
         let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
-        let invalid_request =
-            |reason: String| RequestError::new(Exit::BadInput, summary, reason, "report this as a bug.");
+        let invalid_request = |reason| RequestError::new(Exit::BadInput, summary, reason, "report this as a bug.");
         // For requests about the machine alone, the last known list of admins is enough. But issued credentials can't
         // be taken back, and changes affect the whole cluster, so those requests need the current list.
         if caller.ssh_key.is_some() && request.needs_current_admins() {

@@ -316,7 +316,8 @@ impl EnrolmentClient {
     /// Combines the grant with the machine's settings.
     fn build_result(self, reply: AdmissionReply) -> Result<EnrolmentResult, ErrorReport> {
         let AdmissionReply { server, enrolled } = reply;
-        let shared = shared::parse_toml(&enrolled.grant.settings).map_err(|reason| {
+        let shared = shared::parse_toml(&enrolled.grant.settings).map_err(|error| {
+            let reason = error.to_string();
             join_attempt::build_report(&[JoinAttemptError::InvalidSettings { server, reason }], &self.join_context())
         })?;
         let (pinned_settings, differences) = shared.apply_to(&self.own_settings);

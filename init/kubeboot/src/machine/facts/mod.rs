@@ -13,6 +13,7 @@ use model::settings::Settings;
 use model::{paths, plan, preflight};
 
 use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::wait::{self, TimeoutError};
 
@@ -45,9 +46,9 @@ pub fn gather_facts_with(root: &SystemRoot, probe: LatencyProbe) -> Facts {
     gather_facts_from(root, probe, network::list_ipv4_addresses())
 }
 
-fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Addresses, String>) -> Facts {
+fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Addresses, HostError>) -> Facts {
     let belongs_to_cluster = plan::control_plane_spec::BOOTSTRAP_MARKERS.iter().any(|path| root.path(path).exists());
-    let mounts = read_text(root, "/proc/self/mountinfo");
+    let mounts = read_text(root, "/proc/self/mountinfo").into();
     Facts {
         belongs_to_cluster,
         // The plan reports a damaged record, because it manages the file. Until the bootstrap is complete, nothing
@@ -79,7 +80,7 @@ fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Ad
 ///
 /// # Errors
 /// Why they can't be read.
-pub fn read_network(root: &SystemRoot) -> Result<Network, String> {
+pub fn read_network(root: &SystemRoot) -> Result<Network, HostError> {
     network::gather_network(root, network::list_ipv4_addresses())
 }
 
@@ -167,9 +168,9 @@ pub fn await_time_server(root: &SystemRoot, facts: &mut Facts, limit: Duration) 
     })
 }
 
-/// Reads a file's text, or returns the reason why it can't be read.
-fn read_text(root: &SystemRoot, path: &str) -> Result<String, String> {
-    fs::read_to_string(root.path(path)).map_err(|error| format!("can't read {path}: {error}"))
+/// Reads a file's text. An error names the file.
+fn read_text(root: &SystemRoot, path: &str) -> Result<String, HostError> {
+    fs::read_to_string(root.path(path)).context(format!("can't read {path}"))
 }
 
 /// Reads a file's text. Returns an empty text if the file can't be read, for example because the kernel or the
@@ -180,14 +181,14 @@ fn read_text_or_empty(root: &SystemRoot, path: &str) -> String {
 
 /// Reads one value from a file's text.
 fn read_value<T>(root: &SystemRoot, path: &str, parse: impl Fn(&str) -> Option<T>) -> Fact<T> {
-    read_text(root, path).and_then(|text| parse(&text).ok_or_else(|| format!("found no value in {path}"))).into()
+    Fact::from(read_text(root, path)).and_then(|text| parse(text).ok_or_else(|| format!("found no value in {path}")))
 }
 
 /// Like [`read_text`], but returns an empty text if the file does not exist.
-fn read_optional_text(root: &SystemRoot, path: &str) -> Result<String, String> {
+fn read_optional_text(root: &SystemRoot, path: &str) -> Result<String, HostError> {
     match fs::read_to_string(root.path(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        result => result.map_err(|error| format!("can't read {path}: {error}")),
+        result => result.context(format!("can't read {path}")),
     }
 }
 

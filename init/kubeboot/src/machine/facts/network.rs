@@ -6,13 +6,14 @@ use model::facts::{Interface, InterfaceAddress, Network, NetworkdLink, procfs};
 use nix::ifaddrs::getifaddrs;
 
 use crate::machine::facts::{SystemRoot, list_file_names, read_text, read_text_or_empty};
+use crate::sys::error::{Context, HostError};
 
 /// IPv4 addresses with their interfaces. No file of the kernel lists them, so they come from getifaddrs(3).
 pub type Ipv4Addresses = Vec<(String, InterfaceAddress)>;
 
 /// Asks the kernel for the IPv4 addresses.
-pub(super) fn list_ipv4_addresses() -> Result<Ipv4Addresses, String> {
-    let entries = getifaddrs().map_err(|error| format!("can't list addresses: getifaddrs: {error}"))?;
+pub(super) fn list_ipv4_addresses() -> Result<Ipv4Addresses, HostError> {
+    let entries = getifaddrs().context("can't list addresses: getifaddrs")?;
     Ok(entries
         .filter_map(|entry| {
             let ip = entry.address?.as_sockaddr_in()?.ip();
@@ -24,7 +25,7 @@ pub(super) fn list_ipv4_addresses() -> Result<Ipv4Addresses, String> {
 }
 
 /// Combines addresses, interfaces and routes.
-pub(super) fn gather_network(root: &SystemRoot, ipv4: Result<Ipv4Addresses, String>) -> Result<Network, String> {
+pub(super) fn gather_network(root: &SystemRoot, ipv4: Result<Ipv4Addresses, HostError>) -> Result<Network, HostError> {
     // A kernel without IPv6 has neither of these files.
     let ipv6 = procfs::parse_ipv6_addresses(&read_text_or_empty(root, "/proc/net/if_inet6"));
     let routes_ipv6 = procfs::parse_ipv6_routes(&read_text_or_empty(root, "/proc/net/ipv6_route"));

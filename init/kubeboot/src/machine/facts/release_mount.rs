@@ -1,5 +1,7 @@
 //! Inspects the release that is mounted at `/run/kubeboot/slot`.
 
+use std::convert::Infallible;
+
 use model::facts::{Fact, ReleaseMount, procfs};
 use model::newer_data::parse_json;
 use model::paths;
@@ -29,9 +31,8 @@ const RELEASE_FILES: &[&str] = &[
 ];
 
 /// Checks the mount, the record that `kubeboot slot` wrote, and the files of the release.
-pub(super) fn inspect_release_mount(root: &SystemRoot, mounts: &Result<String, String>) -> Fact<ReleaseMount> {
-    let inspect = || {
-        let mounts = mounts.as_ref().map_err(Clone::clone)?;
+pub(super) fn inspect_release_mount(root: &SystemRoot, mounts: &Fact<String>) -> Fact<ReleaseMount> {
+    mounts.and_then(|mounts| -> Result<_, Infallible> {
         let target =
             std::fs::read_link(root.path(paths::RELEASE_MOUNT)).unwrap_or_else(|_| paths::RELEASE_MOUNT.into());
         let target = target.to_string_lossy();
@@ -44,17 +45,17 @@ pub(super) fn inspect_release_mount(root: &SystemRoot, mounts: &Result<String, S
             record: read_active_release(root),
             missing_programs: missing.map(|file| (*file).to_owned()).collect(),
         })
-    };
-    inspect().into()
+    })
 }
 
 /// Reads the record that `kubeboot slot` wrote. Returns `None` if there is none.
-fn read_active_release(root: &SystemRoot) -> Option<Result<ActiveRelease, String>> {
+fn read_active_release(root: &SystemRoot) -> Option<Fact<ActiveRelease>> {
     match read_optional_text(root, paths::ACTIVE_RELEASE) {
         Ok(text) if text.is_empty() => None,
-        Ok(text) => Some(parse_json(paths::ACTIVE_RELEASE, text.as_bytes(), 1).map_err(|error| {
-            error.describe_damage(|reason| format!("{} can't be parsed: {reason}", paths::ACTIVE_RELEASE)).into()
+        text => Some(Fact::from(text).and_then(|text| {
+            parse_json(paths::ACTIVE_RELEASE, text.as_bytes(), 1).map_err(|error| {
+                error.describe_damage(|reason| format!("{} can't be parsed: {reason}", paths::ACTIVE_RELEASE))
+            })
         })),
-        Err(error) => Some(Err(error)),
     }
 }

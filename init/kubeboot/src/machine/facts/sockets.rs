@@ -8,12 +8,13 @@ use model::facts::ports::RESERVED_PORTS;
 use model::facts::{ListeningSocket, SocketOwner, procfs};
 
 use crate::machine::facts::{SystemRoot, list_file_names, read_text_or_empty};
+use crate::sys::error::{Context, HostError};
 
 /// Lists the listening sockets on reserved ports. Only if there are any does it look for their processes, because
 /// that reads the file descriptors of every process.
-pub(super) fn list_listening_sockets(root: &SystemRoot) -> Result<Vec<ListeningSocket>, String> {
-    let table = |path| read_socket_table(root, path).map_err(|error| format!("can't read {path}: {error}"));
-    let mut listeners = procfs::parse_listeners(&table("/proc/net/tcp")?);
+pub(super) fn list_listening_sockets(root: &SystemRoot) -> Result<Vec<ListeningSocket>, HostError> {
+    let table = read_socket_table(root, "/proc/net/tcp").context("can't read /proc/net/tcp")?;
+    let mut listeners = procfs::parse_listeners(&table);
     // A kernel without IPv6 does not have this file.
     listeners.extend(procfs::parse_listeners(&read_socket_table(root, "/proc/net/tcp6").unwrap_or_default()));
     listeners.retain(|listener| RESERVED_PORTS.iter().any(|port| port.number == listener.port));

@@ -1,7 +1,7 @@
 //! Inspects the file system of `/var`, and measures how long a small write takes to reach the disk.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use rustix::fs::statvfs;
 use tracing::warn;
 
 use crate::machine::facts::SystemRoot;
+use crate::sys::error::{Context, HostError};
 use crate::sys::files::flush::flush_file;
 
 /// Size of a write in bytes. etcd writes about as much for a small commit, and its documentation tests disks with
@@ -29,11 +30,11 @@ const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_FILE_NAME: &str = ".kubeboot-probe";
 
 /// Reads type, size and free space of the file system that contains `/var`.
-pub(super) fn inspect_var(root: &SystemRoot, mounts: &Result<String, String>) -> Fact<FileSystem> {
-    let inspect = || {
-        let mounts = mounts.as_ref().map_err(Clone::clone)?;
-        let mount = procfs::find_mount(mounts, "/var").ok_or("found no mount for /var in /proc/self/mountinfo")?;
-        let usage = statvfs(root.path("/var")).map_err(|error| format!("can't get the free space of /var: {error}"))?;
+pub(super) fn inspect_var(root: &SystemRoot, mounts: &Fact<String>) -> Fact<FileSystem> {
+    mounts.and_then(|mounts| -> Result<_, HostError> {
+        let mount = procfs::find_mount(mounts, "/var");
+        let mount = mount.ok_or_else(|| HostError::unexpected("found no mount for /var in /proc/self/mountinfo"))?;
+        let usage = statvfs(root.path("/var")).map_err(io::Error::from).context("can't get the free space of /var")?;
         let block_size = usage.f_frsize;
         Ok(FileSystem {
             mount_point: mount.mount_point,
@@ -45,25 +46,23 @@ pub(super) fn inspect_var(root: &SystemRoot, mounts: &Result<String, String>) ->
             inodes: usage.f_files,
             inodes_free: usage.f_favail,
         })
-    };
-    inspect().into()
+    })
 }
 
 /// Writes a probe file below `/var` in the way etcd writes its log, and measures the time of each write. If the
 /// file system supports it, the file has no name, so that not even a power cut leaves it behind.
-pub(super) fn measure_write_latency(root: &SystemRoot) -> Result<WriteLatency, String> {
+pub(super) fn measure_write_latency(root: &SystemRoot) -> Result<WriteLatency, HostError> {
     let folder = root.path("/var/lib");
-    let mut probe =
-        ProbeFile::create(&folder).map_err(|error| format!("can't create a probe file on /var: {error}"))?;
+    let mut probe = ProbeFile::create(&folder).context("can't create a probe file on /var")?;
     let payload = [0x6b; WRITE_SIZE];
     let (start, mut micros) = (Instant::now(), Vec::with_capacity(MAX_WRITES));
     while needs_another_write(micros.len(), start.elapsed()) {
         let before = Instant::now();
         let written = probe.file.write_all(&payload).and_then(|()| flush_file(&probe.file));
-        written.map_err(|error| format!("can't write the probe file on /var: {error}"))?;
+        written.context("can't write the probe file on /var")?;
         micros.push(u64::try_from(before.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
-    WriteLatency::from_micros(micros).ok_or_else(|| "no write to /var was completed".to_owned())
+    WriteLatency::from_micros(micros).ok_or_else(|| HostError::unexpected("no write to /var was completed"))
 }
 
 /// Returns whether to write again after `writes` writes in `elapsed` time.
@@ -148,7 +147,7 @@ mod tests {
     #[test]
     fn missing_directory_is_reported() {
         let folder = tempfile::tempdir().expect("a folder");
-        let error = measure_write_latency(&SystemRoot::at(folder.path())).expect_err("no /var");
+        let error = measure_write_latency(&SystemRoot::at(folder.path())).expect_err("no /var").to_string();
         assert!(error.starts_with("can't create a probe file on /var: "), "{error}");
     }
 }

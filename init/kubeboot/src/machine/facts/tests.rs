@@ -167,7 +167,7 @@ fn release_mount_lists_missing_programs() {
     let facts = machine.gather_facts();
     let mount = facts.release_mount.known().expect("a release mount");
     assert_eq!((mount.fs_type.as_deref(), mount.read_only), (Some("erofs"), true));
-    assert_eq!(mount.record, Some(Ok(sample::active_release())));
+    assert_eq!(mount.record, Some(Fact::Known(sample::active_release())));
     assert!(
         mount.missing_programs.contains(&"bin/kubelet".to_owned())
             && !mount.missing_programs.contains(&"bin/etcd".to_owned())
@@ -176,7 +176,7 @@ fn release_mount_lists_missing_programs() {
     let facts = machine.gather_facts();
     let record = facts.release_mount.known().and_then(|mount| mount.record.clone());
     assert!(
-        matches!(record, Some(Err(reason)) if reason.starts_with("/run/kubeboot/active-release.json can't be parsed: "))
+        matches!(record, Some(Fact::Unknown(reason)) if reason.starts_with("/run/kubeboot/active-release.json can't be parsed: "))
     );
     machine.write_file("/proc/self/mountinfo", "22 1 254:0 / / ro,relatime - erofs /dev/dm-0 ro\n");
     assert_eq!(machine.gather_facts().release_mount, Fact::Known(model::facts::ReleaseMount::default()));
@@ -217,8 +217,11 @@ fn each_kind_of_container_is_detected() {
 #[test]
 fn missing_files_make_single_facts_unknown() {
     let folder = tempfile::tempdir().expect("a folder");
-    let facts =
-        gather_facts_from(&SystemRoot::at(folder.path()), LatencyProbe::NewNodesOnly, Err("no addresses".into()));
+    let facts = gather_facts_from(
+        &SystemRoot::at(folder.path()),
+        LatencyProbe::NewNodesOnly,
+        Err(HostError::unexpected("no addresses")),
+    );
     let unknown = [
         facts.memory.known().is_none(),
         facts.cpus.known().is_none(),

@@ -9,6 +9,7 @@ use servers::{Access, LOGIN, Servers, TIMEOUT, locate_program};
 
 use crate::release::oci::open_artifact;
 use crate::release::sample::TestMachine;
+use crate::sys::error::HostError;
 use crate::sys::isolated_test::run_in_namespaces;
 use crate::sys::process;
 
@@ -27,14 +28,14 @@ fn build_settings(servers: &Servers, mirror: &str) -> Settings {
     settings
 }
 
-fn download_release(settings: &Settings, reference: &str) -> Result<(), String> {
+fn download_release(settings: &Settings, reference: &str) -> Result<(), HostError> {
     let machine = TestMachine::create();
     let download = open_artifact(&machine.root, settings, &format!("oci://{reference}"));
-    download.and_then(|mut download| machine.store_release(&mut download)).map(drop).map_err(|error| error.to_string())
+    download.and_then(|mut download| machine.store_release(&mut download)).map(drop)
 }
 
 /// Fetches the manifest with containerd's resolver and the rendered files. This needs no daemon.
-fn fetch_with_containerd(settings: &Settings, reference: &str) -> Result<(), String> {
+fn fetch_with_containerd(settings: &Settings, reference: &str) -> Result<(), HostError> {
     let (machine, node) = (TestMachine::create(), sample::node());
     let locate = |path: &str| machine.root.path(path).display().to_string();
     for file in containerd::render_files(&sample::render_context(settings, &node)) {
@@ -54,18 +55,18 @@ fn fetch_with_containerd(settings: &Settings, reference: &str) -> Result<(), Str
         &hosts,
         reference,
     ];
-    let manifest = process::run_program("env", &arguments, TIMEOUT).map_err(|error| error.to_string())?;
+    let manifest = process::run_program("env", &arguments, TIMEOUT)?;
     assert!(manifest.contains("layers"), "{manifest}");
     Ok(())
 }
 
 #[track_caller]
-fn assert_fails(result: Result<(), String>, expected: &str) {
-    let error = result.unwrap_err();
+fn assert_fails(result: Result<(), HostError>, expected: &str) {
+    let error = result.unwrap_err().to_string();
     assert!(error.contains(expected) && !error.contains("hunter"), "{error}");
 }
 
-fn check_mirrors(servers: &Servers, fetch: fn(&Settings, &str) -> Result<(), String>) {
+fn check_mirrors(servers: &Servers, fetch: fn(&Settings, &str) -> Result<(), HostError>) {
     for (scheme, access) in [("https", Access::Password), ("http", Access::Token("a"))] {
         let _registry = servers.start_registry(access);
         for (path, reference) in [("", MIRRORED), ("/v2/", MIRRORED), ("/v2/project", "upstream.test/team/release:1")] {

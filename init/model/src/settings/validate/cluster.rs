@@ -64,7 +64,7 @@ impl Validator {
     }
 
     fn parse_cidr(&mut self, key: &CidrKey, text: &str) -> Option<Cidr> {
-        let cidr = text.parse::<Cidr>().inspect_err(|expected| self.add_error(key.name, text, expected)).ok()?;
+        let cidr = text.parse::<Cidr>().inspect_err(|error| self.add_error(key.name, text, &error.to_string())).ok()?;
         let prefixes = &key.select_rule(&cidr).prefixes;
         if !prefixes.contains(&cidr.prefix) {
             let expected = format!("a prefix length from /{} to /{}", prefixes.start(), prefixes.end());

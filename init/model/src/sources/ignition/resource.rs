@@ -6,6 +6,7 @@ use ignition_config::v3_6::{File, Resource};
 use zeroize::Zeroizing;
 
 use crate::settings::{RemoteFile, quote_input};
+use crate::sources::unpack_error::UnpackError;
 use crate::sources::{MAX_SOURCE_BYTES, SecretBytes, gzip};
 
 /// Why the contents of a file can't be used. Each message completes "found …".
@@ -22,7 +23,7 @@ pub enum ContentsError {
     #[error("contents with another digest than verification.hash")]
     WrongDigest,
     #[error("{0}")]
-    Compression(String),
+    Compression(#[from] UnpackError),
     #[error("append together with a remote source")]
     RemoteAppend,
     #[error("contents and append of more than {MAX_SOURCE_BYTES} bytes")]
@@ -140,8 +141,8 @@ pub(super) fn decode_inline(resource: Option<&Resource>) -> Result<SecretBytes, 
 fn decompress_and_verify(resource: Option<&Resource>, bytes: SecretBytes) -> Result<SecretBytes, ContentsError> {
     let contents = match resource.and_then(|resource| resource.compression.as_deref()) {
         None | Some("") => bytes,
-        Some("gzip") => gzip::decompress_gzip(&bytes).map_err(ContentsError::Compression)?,
-        Some(other) => return Err(ContentsError::Compression(format!("compression {}", quote_input(other)))),
+        Some("gzip") => gzip::decompress_gzip(&bytes)?,
+        Some(other) => return Err(UnpackError::UnknownMethod("compression", quote_input(other)).into()),
     };
     match parse_digest(resource)? {
         Some((algorithm, expected)) if digest::digest(algorithm, &contents).as_ref() != expected => {

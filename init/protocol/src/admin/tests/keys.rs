@@ -122,6 +122,6 @@ proptest! {
 #[test]
 fn a_private_key_in_place_of_the_public_one_is_named() {
     let text = "-----BEGIN OPENSSH PRIVATE KEY-----\nb3BlbnNzaA==\n-----END OPENSSH PRIVATE KEY-----\n";
-    assert!(AdminKeyLine::from_file_text(text).unwrap_err().contains("found a private one"));
+    assert!(AdminKeyLine::from_file_text(text).unwrap_err().to_string().contains("found a private one"));
     assert!(AdminKeyLine::from_file_text(PUBLIC_KEY).is_ok());
 }

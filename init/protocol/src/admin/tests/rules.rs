@@ -96,7 +96,7 @@ fn known_clusters_file_reads_back_and_grows() {
         &format!("a {CLUSTER_ONE} {CLUSTER_ONE} d"),
         &format!("a 1 {CLUSTER_ONE}"),
     ] {
-        assert_eq!(KnownClusters::parse(invalid), Err("line 1 can't be read".to_owned()), "{invalid}");
+        assert_eq!(KnownClusters::parse(invalid), Err("line 1 can't be read".to_owned().into()), "{invalid}");
     }
     assert_eq!(parse_fingerprint(&format_fingerprint(&[0xab; 16]).to_uppercase()), Some([0xab; 16]));
     assert_eq!(parse_fingerprint("+1111111111111111111111111111111"), None);

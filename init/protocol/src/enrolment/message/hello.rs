@@ -6,6 +6,7 @@ use model::certificates::UnixSeconds;
 use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, KEY_LENGTH, SIGNATURE_LENGTH, encode_role};
 use model::hex::decode_hex;
+use model::newer_data::ReadError;
 use model::plan::record::ClusterRecord;
 use model::token::NodeRole;
 
@@ -157,10 +158,7 @@ pub struct ClusterIdentity {
 
 impl ClusterIdentity {
     /// Converts the cluster's record.
-    ///
-    /// # Errors
-    /// The record is damaged; with a description.
-    pub fn from_record(cluster: &ClusterRecord) -> Result<Self, String> {
+    pub fn from_record(cluster: &ClusterRecord) -> Result<Self, ReadError> {
         let damaged = |field: &str| format!("the cluster's record is damaged: its {field} is malformed");
         Ok(ClusterIdentity {
             id: decode_hex(&cluster.id).ok_or_else(|| damaged("id"))?,

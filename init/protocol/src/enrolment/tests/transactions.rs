@@ -252,7 +252,7 @@ fn missing_or_damaged_token_admits_nobody() {
     broken["data"]["uses"] = json!("many");
     let (mut transaction, request) = AdmissionTransaction::start(build_admission(("w-1", 1, 1)), NOW, [1; 8]);
     api.put(&broken);
-    assert!(transaction.handle_response(api.call(&request)).unwrap_err().contains("uses"));
+    assert!(transaction.handle_response(api.call(&request)).unwrap_err().to_string().contains("uses"));
 }
 
 /// Returns the object that an interrupted attempt left an hour ago.
