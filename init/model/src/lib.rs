@@ -21,6 +21,7 @@ pub mod health;
 pub mod hex;
 pub mod install;
 pub mod kubernetes;
+pub mod lenient;
 pub mod newer_data;
 pub mod no_proxy;
 pub mod node_removal;

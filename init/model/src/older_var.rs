@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::certificates::{UnixSeconds, verification};
 use crate::console_text::ErrorReport;
+use crate::lenient::Lenient;
 use crate::newer_data::ReadError;
 use crate::paths;
 use crate::plan::record::ClusterRecord;
@@ -43,13 +44,18 @@ pub fn build_report(evidence: &str) -> ErrorReport {
 /// Reads the role and the cluster's shared settings from an older or a current `settings.json`. All other settings
 /// have their defaults.
 pub fn read_cluster_settings(bytes: &[u8]) -> Result<Settings, ReadError> {
-    let stored: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    if stored["format"] != 1 {
-        return Err(format!("expected format 1, found {}", stored["format"]));
+    #[derive(Deserialize)]
+    struct Stored {
+        format: Lenient<Value>,
+        settings: Lenient<Value>,
+    }
+    let Stored { format, settings: stored } = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    if format.0 != 1 {
+        return Err(format!("expected format 1, found {}", format.0).into());
     }
     let mut settings = json!(Settings::default());
     for key in ["role", "cluster", "network", "proxy.mode", "addons"] {
-        settings[key] = stored["settings"][key].clone();
+        settings[key] = stored.0[key].clone();
     }
     let settings = serde_json::from_value(settings).map_err(|error| error.to_string())?;
     shared::parse_toml(&shared::render_toml(&settings)).map(|_| settings)

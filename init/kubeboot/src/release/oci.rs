@@ -1,9 +1,10 @@
 //! Finds a release in an OCI registry (OCI Distribution Specification): an artifact whose only layer is the file.
 
+use model::lenient::Lenient;
 use model::registry::{RegistryEndpoint, resolve_registry_host};
 use model::release::manifest::Digest;
 use model::settings::Settings;
-use serde_json::Value;
+use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::release::download::{RANGE_TIMEOUT, ReleaseDownload};
@@ -43,6 +44,16 @@ pub fn open_artifact(root: &SystemRoot, settings: &Settings, reference: &str) ->
     Err(HostError::Several(errors)).context(format!("can't find {path} in the registry"))
 }
 
+#[derive(Default, Deserialize)]
+struct Manifest {
+    layers: Vec<Layer>,
+}
+
+#[derive(Deserialize)]
+struct Layer {
+    digest: String,
+}
+
 fn parse_digest(text: &str) -> Option<Digest> {
     text.strip_prefix("sha256:")?.parse().ok()
 }
@@ -54,9 +65,8 @@ fn resolve_layer(download: &mut ReleaseDownload, pinned: Option<Digest>) -> Resu
     if let Some(expected) = pinned.filter(|expected| *expected != found) {
         return Err(HostError::unexpected(format!("expected the manifest sha256:{expected}, found sha256:{found}")));
     }
-    let manifest: Value = serde_json::from_slice(&manifest)?;
-    let layer = manifest["layers"][0]["digest"].as_str().filter(|_| manifest["layers"][1].is_null());
-    let digest = layer.and_then(parse_digest);
+    let Lenient(Manifest { layers }) = serde_json::from_slice(&manifest)?;
+    let digest = layers.first().filter(|_| layers.len() == 1).and_then(|layer| parse_digest(&layer.digest));
     let digest = digest.ok_or_else(|| HostError::unexpected("expected an artifact with one layer"))?;
     download.url = download.url.join(&format!("../blobs/sha256:{digest}")).map_err(HostError::unexpected)?;
     Ok(())

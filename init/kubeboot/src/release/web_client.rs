@@ -4,6 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
+use model::lenient::Lenient;
 use model::plan::record::NodeIdentity;
 use model::registry::{RegistryEndpoint, TokenChallenge, parse_retry_after};
 use model::release::channel::MAX_INDEX_LENGTH;
@@ -11,7 +12,7 @@ use model::settings::Settings;
 use model::{no_proxy, paths};
 use reqwest::blocking::{Client, ClientBuilder, RequestBuilder, Response};
 use reqwest::{Proxy, StatusCode, Url, header};
-use serde_json::Value;
+use serde::Deserialize;
 
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -24,6 +25,13 @@ pub(super) struct WebClient {
     timeout: Duration,
     /// `None` for a plain web server.
     pub(super) login: Option<RegistryLogin>,
+}
+
+/// The answer of a registry's token service, which has either name or both.
+#[derive(Default, Deserialize)]
+struct TokenAnswer {
+    token: Lenient<Option<String>>,
+    access_token: Lenient<Option<String>>,
 }
 
 /// Values of the header `Authorization`.
@@ -88,9 +96,8 @@ impl WebClient {
         // A password that was meant for HTTPS is never sent without it.
         let basic = basic.filter(|_| realm.scheme() == "https" || registry.scheme() == "http");
         let response = send_within_rate_limit(|| self.build_request(&realm, basic).timeout(self.timeout), deadline)?;
-        let answer: Value = serde_json::from_slice(&read_document(response)?)?;
-        let token = answer["token"].as_str().or(answer["access_token"].as_str());
-        token.map(str::to_owned).ok_or_else(|| io::Error::other("its answer has none"))
+        let Lenient(TokenAnswer { token, access_token }) = serde_json::from_slice(&read_document(response)?)?;
+        token.0.or(access_token.0).ok_or_else(|| io::Error::other("its answer has none"))
     }
 }
 

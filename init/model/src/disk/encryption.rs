@@ -1,10 +1,13 @@
 //! An encrypted `/var`: LUKS2, with one key in the TPM and a recovery key for the admins.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
-use serde_json::Value;
+use serde::Deserialize;
 use zeroize::Zeroizing;
 
 use crate::console_text::ErrorReport;
+use crate::lenient::Lenient;
 
 /// The name of the opened device below `/dev/mapper`.
 pub const MAPPING_NAME: &str = "kubeboot-var";
@@ -41,11 +44,18 @@ fn group_letters(letters: impl Iterator<Item = char>) -> Zeroizing<String> {
 
 /// Whether the TPM opens a partition with this header only for kernel images of other signers. The key is in PEM.
 pub fn is_sealed_for_others(header: &[u8], public_key: &[u8]) -> bool {
+    #[derive(Default, Deserialize)]
+    struct Metadata {
+        tokens: BTreeMap<String, Lenient<Token>>,
+    }
+    #[derive(Default, Deserialize)]
+    struct Token {
+        tpm2_pubkey: Option<String>,
+    }
     let json = header.get(BINARY_HEADER_BYTES..).and_then(|rest| rest.split(|byte| *byte == 0).next());
-    let metadata: Value = serde_json::from_slice(json.unwrap_or_default()).unwrap_or_default();
-    let tokens = metadata["tokens"].as_object().into_iter().flat_map(|tokens| tokens.values());
-    let decode = |token: &Value| base64::engine::general_purpose::STANDARD.decode(token["tpm2_pubkey"].as_str()?).ok();
-    let keys: Vec<Vec<u8>> = tokens.filter_map(decode).collect();
+    let Metadata { tokens } = serde_json::from_slice(json.unwrap_or_default()).unwrap_or_default();
+    let decode = |token: Lenient<Token>| base64::engine::general_purpose::STANDARD.decode(token.0.tpm2_pubkey?).ok();
+    let keys: Vec<Vec<u8>> = tokens.into_values().filter_map(decode).collect();
     !keys.is_empty() && keys.iter().all(|key| key.trim_ascii() != public_key.trim_ascii())
 }
 

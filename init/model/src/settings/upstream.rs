@@ -6,6 +6,7 @@
 
 use std::sync::LazyLock;
 
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use strsim::osa_distance;
 
@@ -14,7 +15,18 @@ use crate::settings::programs::MIN_QUOTA;
 use crate::settings::quote_input;
 use crate::settings::tree::{DocumentNode, DocumentValue};
 
-static SCHEMA: LazyLock<Value> =
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Schema {
+    kubernetes: String,
+    /// For each program, names with spaces between them.
+    feature_gates: Value,
+    flags: Value,
+    /// The shape of each kind of file.
+    formats: Value,
+}
+
+static SCHEMA: LazyLock<Schema> =
     LazyLock::new(|| serde_json::from_str(include_str!("upstream.json")).expect("a generated file"));
 
 /// The version of each kind of file that kubeboot writes.
@@ -51,7 +63,7 @@ impl Mistake {
         let nearest = known.map(|known| (osa_distance(&name, &simplify(known)), known)).min();
         let expected = match nearest.filter(|(distance, _)| *distance <= 1 + name.len() / 4) {
             Some((_, nearest)) => format!("one that does, such as {nearest}"),
-            None => format!("one of the release, which has Kubernetes {}", SCHEMA["kubernetes"].as_str().unwrap_or("")),
+            None => format!("one of the release, which has Kubernetes {}", SCHEMA.kubernetes),
         };
         Mistake::new(path, format!("a {what} that does not exist"), expected)
     }
@@ -63,13 +75,13 @@ fn check_name(path: &str, name: &str, what: &str, known: &Value) -> Option<Mista
 }
 
 pub fn check_feature_gate(program: &str, path: &str, name: &str) -> Option<Mistake> {
-    let known = &SCHEMA["feature-gates"][if program == "etcd" { "etcd" } else { "kubernetes" }];
+    let known = &SCHEMA.feature_gates[if program == "etcd" { "etcd" } else { "kubernetes" }];
     check_name(path, name, "feature gate", known)
 }
 
 pub fn check_flag(program: &str, name: &str, value: &str) -> Option<Mistake> {
     let mut items = value.split(',').map(str::trim).filter(|item| !item.is_empty());
-    let known = &SCHEMA["flags"][program];
+    let known = &SCHEMA.flags[program];
     let is_flag = |word: &str| {
         word.starts_with("--")
             || word.split_once('=').is_some_and(|(name, _)| check_name("", name, "", known).is_none())
@@ -109,7 +121,7 @@ pub fn convert_document(kind: &str, document: &DocumentNode, mistakes: &mut Vec<
             }
         }
     }
-    match (Converter { kind, mistakes }).convert(&SCHEMA["formats"][kind], "", &document) {
+    match (Converter { kind, mistakes }).convert(&SCHEMA.formats[kind], "", &document) {
         Value::Object(fields) => fields,
         _ => Map::new(),
     }

@@ -4,7 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use roxmltree::{Document, Node, ParsingOptions};
+use serde::Deserialize;
 
+use crate::lenient::Lenient;
 use crate::sources::cloud::{
     LINK_LOCAL_ADDRESS, MetadataError, MetadataRequest, MetadataService, PlatformFiles, Provider, decode_value,
     render_meta_data,
@@ -29,17 +31,42 @@ pub(super) const PROVIDER: Provider = Provider {
     fetch: fetch_files,
 };
 
+#[derive(Deserialize)]
+struct Instance {
+    compute: Lenient<Compute>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Compute {
+    name: Lenient<String>,
+    os_profile: Lenient<OsProfile>,
+    public_keys: Lenient<Vec<Lenient<Option<PublicKey>>>>,
+    user_data: Lenient<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct OsProfile {
+    computer_name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PublicKey {
+    key_data: String,
+}
+
 fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataError> {
-    let instance = service.get_json("/metadata/instance?api-version=2021-08-01", &[("Metadata", "true")])?;
-    let compute = &instance["compute"];
-    let names = [&compute["osProfile"]["computerName"], &compute["name"]];
-    let name = names.into_iter().filter_map(|name| name.as_str()).find(|name| !name.is_empty());
-    let keys = compute["publicKeys"].as_array().into_iter().flatten().filter_map(|key| key["keyData"].as_str());
+    let Instance { compute: Lenient(compute) } =
+        service.get_json("/metadata/instance?api-version=2021-08-01", &[("Metadata", "true")])?;
+    let name = [compute.os_profile.0.computer_name, compute.name.0].into_iter().find(|name| !name.is_empty());
     // A key that Azure has generated may have a line end after every 64 characters.
-    let keys: Vec<String> = keys.map(|key| key.replace("\r\n", "")).collect();
+    let keys: Vec<_> =
+        compute.public_keys.0.into_iter().filter_map(|key| Some(key.0?.key_data.replace("\r\n", ""))).collect();
     Ok(PlatformFiles {
-        user_data: decode_value("userData", compute["userData"].as_str(), "base64")?,
-        meta_data: render_meta_data(name, keys.iter().map(String::as_str)),
+        user_data: decode_value("userData", Some(&compute.user_data.0), "base64")?,
+        meta_data: render_meta_data(name.as_deref(), keys.iter().map(String::as_str)),
         ..PlatformFiles::default()
     })
 }

@@ -2,6 +2,9 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use serde::Deserialize;
+
+use crate::lenient::Lenient;
 use crate::sources::VolumeLayout;
 use crate::sources::cloud::{
     LINK_LOCAL_ADDRESS, MetadataError, MetadataService, PlatformFiles, Provider, decode_value, render_meta_data,
@@ -16,16 +19,24 @@ pub(super) const PROVIDER: Provider = Provider {
     fetch: fetch_files,
 };
 
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Attributes {
+    ssh_keys: Lenient<String>,
+    user_data: Lenient<String>,
+    user_data_encoding: Lenient<String>,
+}
+
 fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataError> {
     let headers = &[("Metadata-Flavor", "Google")];
     let name = service.get("/computeMetadata/v1/instance/hostname", headers)?;
-    let attributes = service.get_json("/computeMetadata/v1/instance/attributes/?recursive=true", headers)?;
-    let encoding = attributes["user-data-encoding"].as_str().unwrap_or_default();
+    let Attributes { ssh_keys, user_data, user_data_encoding } =
+        service.get_json("/computeMetadata/v1/instance/attributes/?recursive=true", headers)?;
     // An admin stays one. So neither the keys of the whole project count, nor keys that expire.
-    let lines = attributes["ssh-keys"].as_str().unwrap_or_default().lines();
-    let keys = lines.filter(|line| !line.contains("\"expireOn\"")).filter_map(|line| Some(line.split_once(':')?.1));
+    let lines = ssh_keys.0.lines().filter(|line| !line.contains("\"expireOn\""));
+    let keys = lines.filter_map(|line| Some(line.split_once(':')?.1));
     Ok(PlatformFiles {
-        user_data: decode_value("the attribute user-data", attributes["user-data"].as_str(), encoding)?,
+        user_data: decode_value("the attribute user-data", Some(&user_data.0), &user_data_encoding.0)?,
         meta_data: render_meta_data(str::from_utf8(&name).ok(), keys),
         ..PlatformFiles::default()
     })

@@ -1,7 +1,9 @@
 //! Hetzner Cloud. Its vendor-data sets up Hetzner's own images, and is not read.
 
+use serde::Deserialize;
 use serde_json::Value;
 
+use crate::lenient::Lenient;
 use crate::settings::Source;
 use crate::sources::cloud::{
     LINK_LOCAL_ADDRESS, MetadataError, MetadataService, PlatformFiles, Provider, parse_yaml_object, render_json,
@@ -21,9 +23,16 @@ pub(super) const PROVIDER: Provider = Provider {
 
 const METADATA_PATH: &str = "/hetzner/v1/metadata";
 
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Identity {
+    hostname: Lenient<Option<String>>,
+    public_keys: Lenient<Vec<Value>>,
+}
+
 fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataError> {
     let metadata = parse_yaml_object(METADATA_PATH, &service.get(METADATA_PATH, &[])?)?;
-    let keys = metadata["public-keys"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let Identity { hostname, public_keys } = Lenient::read(&metadata);
     // The network-config adds only IPv6 to what DHCP gives, and no user can correct it. So an error stops no boot.
     let network_config = metadata.get("network-config").map(|config| render_json(&prefer_dhcp_name_servers(config)));
     let problem = network_config.as_ref().and_then(|bytes| {
@@ -31,7 +40,7 @@ fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataE
     });
     Ok(PlatformFiles {
         user_data: service.get_optional("/hetzner/v1/userdata", &[])?,
-        meta_data: render_meta_data(metadata["hostname"].as_str(), keys),
+        meta_data: render_meta_data(hostname.0.as_deref(), public_keys.0.iter().filter_map(Value::as_str)),
         network_config: network_config.filter(|_| problem.is_none()),
         vendor_data: None,
         note: problem.map(|problem| format!("the machine uses only DHCP, and has no IPv6 address: {problem}")),

@@ -2,6 +2,9 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use serde::Deserialize;
+
+use crate::lenient::Lenient;
 use crate::sources::VolumeLayout;
 use crate::sources::cloud::{
     LINK_LOCAL_ADDRESS, MetadataError, MetadataService, PlatformFiles, Provider, decode_value, render_meta_data,
@@ -16,12 +19,24 @@ pub(super) const PROVIDER: Provider = Provider {
     fetch: fetch_files,
 };
 
+#[derive(Deserialize)]
+struct Instance {
+    hostname: Lenient<Option<String>>,
+    metadata: Lenient<Metadata>,
+}
+
+#[derive(Default, Deserialize)]
+struct Metadata {
+    ssh_authorized_keys: Lenient<String>,
+    user_data: Lenient<String>,
+}
+
 fn fetch_files(service: &dyn MetadataService) -> Result<PlatformFiles, MetadataError> {
-    let instance = service.get_json("/opc/v2/instance/", &[("Authorization", "Bearer Oracle")])?;
-    let keys = instance["metadata"]["ssh_authorized_keys"].as_str().unwrap_or_default();
+    let Instance { hostname, metadata } =
+        service.get_json("/opc/v2/instance/", &[("Authorization", "Bearer Oracle")])?;
     Ok(PlatformFiles {
-        user_data: decode_value("user_data", instance["metadata"]["user_data"].as_str(), "base64")?,
-        meta_data: render_meta_data(instance["hostname"].as_str(), keys.lines()),
+        user_data: decode_value("user_data", Some(&metadata.0.user_data.0), "base64")?,
+        meta_data: render_meta_data(hostname.0.as_deref(), metadata.0.ssh_authorized_keys.0.lines()),
         ..PlatformFiles::default()
     })
 }

@@ -1,5 +1,6 @@
 //! Requests to a metadata service, and what their status means.
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::sources::SecretBytes;
@@ -80,8 +81,12 @@ impl dyn MetadataService + '_ {
         }
     }
 
-    pub(super) fn get_json(&self, path: &str, headers: &[(&str, &str)]) -> Result<Value, MetadataError> {
-        let value = serde_json::from_slice(&self.get(path, headers)?).ok();
-        value.filter(Value::is_object).ok_or_else(|| MetadataError::malformed(path, "a JSON object"))
+    pub(super) fn get_json<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<T, MetadataError> {
+        let object = serde_json::from_slice(&self.get(path, headers)?).ok().filter(Value::is_object);
+        object.and_then(|it| T::deserialize(it).ok()).ok_or_else(|| MetadataError::malformed(path, "a JSON object"))
     }
 }

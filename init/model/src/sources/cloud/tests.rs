@@ -48,6 +48,35 @@ fn answer_in_another_format_is_an_error_that_does_not_repeat_it() {
 }
 
 #[test]
+fn odd_fields_are_skipped_and_leave_the_others_readable() {
+    let none = json!({"local-hostname": null, "public-keys": []});
+    let both = json!({"local-hostname": "a", "public-keys": ["k"]});
+    for (cloud, answer, expected, has_user_data) in [
+        (Cloud::Azure, "{}", &none, false),
+        (Cloud::Azure, r#"{"compute": "x"}"#, &none, false),
+        (Cloud::Azure, r#"{"compute": {"name": 1, "publicKeys": "k", "userData": "eA=="}}"#, &none, true),
+        (
+            Cloud::Azure,
+            r#"{"compute": {"name": "a", "osProfile": {"computerName": null}, "userData": null, "more": 1,
+                "publicKeys": [null, {}, {"keyData": 1}, {"keyData": "k", "path": "p"}]}}"#,
+            &both,
+            false,
+        ),
+        (Cloud::Oracle, r#"{"hostname": 1, "metadata": null}"#, &none, false),
+        (Cloud::Oracle, r#"{"hostname": "a", "metadata": {"ssh_authorized_keys": "k", "user_data": 1}}"#, &both, false),
+        (Cloud::Oracle, r#"{"metadata": {"ssh_authorized_keys": ["k"], "user_data": "eA=="}}"#, &none, true),
+        (Cloud::Hetzner, "hostname: [a]\npublic-keys: k", &none, true),
+        (Cloud::Hetzner, "hostname: a\npublic-keys: [[x], k, null]", &both, true),
+    ] {
+        let files = cloud.fetch_files(&FixedAnswer(answer)).unwrap();
+        let meta_data: Value = serde_json::from_slice(&files.meta_data.unwrap()).unwrap();
+        assert_eq!((&meta_data, files.user_data.is_some()), (expected, has_user_data), "{answer}");
+    }
+    let answer = FixedAnswer(r#"{"ssh-keys": 1, "user-data": "x", "user-data-encoding": null}"#);
+    assert_eq!(Cloud::Google.fetch_files(&answer).unwrap().user_data.unwrap().as_slice(), b"x");
+}
+
+#[test]
 fn unsupported_network_of_hetzner_leaves_dhcp() {
     let service = FixedAnswer("hostname: a\nnetwork-config: {version: 9}");
     let files = Cloud::Hetzner.fetch_files(&service).unwrap();
