@@ -3,6 +3,7 @@
 //! and redaction. The first byte selects the parser.
 
 use kubeboot_fuzz::assert_printable;
+use model::exit::Exit;
 use protocol::admin::exchange::{ClientEvent, ClientExchange, ClientStep, parse_request};
 use protocol::admin::frame::{Frame, max_length};
 use protocol::admin::key_line::AdminKeyLine;
@@ -31,8 +32,8 @@ fn check_request(data: &[u8]) {
             assert_eq!(AdminRequest::from_json(&request.to_json()), Ok(request));
         }
         Err(error) => {
-            assert!(error.exit == 2 && !error.fix.is_empty());
-            assert_printable(&error.to_report().to_line());
+            assert!(error.exit == Exit::BadInput && !error.report.fix.is_empty());
+            assert_printable(&error.report.to_line());
         }
     }
 }
@@ -49,7 +50,7 @@ fn check_answers(mut data: &[u8]) {
         match client.handle(&ClientEvent::Message(message)) {
             ClientStep::Data(part) => accepted += part.len() as u64,
             ClientStep::Failed(error) => {
-                let text = error.to_report().to_line();
+                let text = error.report.to_line();
                 assert!(!text.chars().any(char::is_control));
             }
             _ => {}

@@ -1,6 +1,11 @@
-//! Exit codes of every command, documented in `docs/operations.md`.
+//! Exit codes of every command, documented in `docs/operations.md`, and the error that ends a command.
 
 use std::process::ExitCode;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
+
+use crate::console_text::ErrorReport;
 
 /// Seconds from a failed boot to the next attempt, if it may succeed (`RestartSec=` in the unit).
 pub const BOOT_RETRY_INTERVAL_SECONDS: u8 = 15;
@@ -70,5 +75,43 @@ impl Exit {
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         ExitCode::from(exit.code())
+    }
+}
+
+/// An error that ends a command, on this machine or on the node that an admin has asked. Its JSON is sent and stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandError {
+    #[serde(serialize_with = "write_code", deserialize_with = "read_code")]
+    pub exit: Exit,
+    #[serde(flatten)]
+    pub report: ErrorReport,
+}
+
+fn write_code<S: Serializer>(exit: &Exit, serializer: S) -> Result<S::Ok, S::Error> {
+    exit.code().serialize(serializer)
+}
+
+fn read_code<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Exit, D::Error> {
+    u8::deserialize(deserializer).map(Exit::from_code)
+}
+
+impl CommandError {
+    /// Creates an error that changed nothing.
+    pub fn new(exit: Exit, summary: &str, reason: impl ToString, fix: &str) -> Self {
+        let (summary, state) = (summary.to_owned(), "Nothing was changed.".to_owned());
+        let report = ErrorReport { summary, reasons: vec![reason.to_string()], state, fix: vec![fix.to_owned()] };
+        CommandError { exit, report }
+    }
+
+    /// Replaces the state that the error left.
+    pub fn with_state(mut self, state: impl ToString) -> Self {
+        self.report.state = state.to_string();
+        self
+    }
+
+    /// Returns the error as JSON, for programs and for `kubeboot status`.
+    pub fn to_json(&self, command: &str) -> Value {
+        let ErrorReport { summary, reasons, state, fix } = &self.report;
+        json!({"command": command, "exit": self.exit.code(), "what": summary, "why": reasons, "state": state, "fix": fix})
     }
 }

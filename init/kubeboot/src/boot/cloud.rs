@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use model::settings::platform::is_metadata_service_off;
 use model::sources::parse_sources;
 use model::timeline::StepOutcome;
 
-use crate::boot::{BootReporter, CommandError, build_setup_error};
+use crate::boot::{BootReporter, build_setup_error};
 use crate::sources::cloud::{self, Cloud, azure, guestinfo};
 use crate::sources::gather_sources;
 use crate::sys::error::HostError;

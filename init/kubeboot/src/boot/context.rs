@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::facts::{self, Facts, NodeAddress};
 use model::kubernetes::RenderContext;
 use model::newer_data::ReadError;
@@ -26,7 +26,7 @@ use protocol::enrolment::join_attempt;
 use protocol::enrolment::join_handshake::check_token_role;
 use protocol::enrolment::message::ConnectionPurpose;
 
-use crate::boot::reporter::{BootReporter, CommandError};
+use crate::boot::reporter::{BootReporter, build_state_error};
 use crate::boot::{download_remote_files, revision};
 use crate::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::machine::pci::describe_cards_without_driver;
@@ -113,7 +113,7 @@ pub fn load_effective_config(
         return Ok(EffectiveConfig::for_new_machine(current));
     };
     let pinned = PinnedSettings::parse(&String::from_utf8_lossy(&text)).map_err(|error| match error {
-        ReadError::Newer(newer) => CommandError::damaged(&StateError::Newer(newer)),
+        ReadError::Newer(newer) => build_state_error(&StateError::Newer(newer)),
         ReadError::Damaged(reason) => build_damaged_settings_error(&reason),
     })?;
     // The sources can't change pinned settings, so an error in them stops nothing.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::facts::diagnosis::{JoinAttempt, NetworkStep, parse_silent_neighbours};
 use model::kubernetes::kubelet;
 use model::paths;
@@ -18,7 +18,7 @@ use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::join_handshake::Credential;
 
 use crate::boot::context::{ADDRESS_TIMEOUT, JoinedNode, POLL_INTERVAL};
-use crate::boot::reporter::{BootReporter, CommandError};
+use crate::boot::reporter::BootReporter;
 use crate::boot::{build_setup_error, read_cluster_record};
 use crate::enrolment::client::{EnrolmentClient, describe_servers, list_known_servers, parse_servers};
 use crate::etcd::{EtcdJoinError, MembershipReply};

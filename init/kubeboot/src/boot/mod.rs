@@ -24,8 +24,7 @@ use context::JoinedNode;
 pub use context::{
     AddressWait, BootContext, BootGoal, EffectiveConfig, check_role, describe_wrong_token, load_effective_config,
 };
-use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::kubernetes::addons::policies;
 use model::plan::joined_node_spec::NOT_JOINED_REASON;
 use model::plan::record::ClusterRecord;
@@ -36,7 +35,7 @@ use model::token::{NodeRole, Seed, compute_fingerprint};
 use model::{kubernetes, paths};
 use protocol::discovery::{DiscoveredControlPlanes, DiscoveryKey, console_text as discovery_text};
 pub use remote_files::download_remote_files;
-pub use reporter::{BootReporter, CommandError};
+pub use reporter::{BootReporter, build_state_error};
 
 use crate::etcd::{self, snapshots};
 use crate::machine::event_log::EventWriter;
@@ -211,7 +210,7 @@ fn configure_operating_system(root: &SystemRoot, reporter: &mut BootReporter, se
 
 /// Compares the desired state with the machine, and executes the steps that are missing.
 fn execute_plan(root: &SystemRoot, reporter: &mut BootReporter, context: &mut BootContext) -> Result<(), CommandError> {
-    let steps = context.plan_steps(root).map_err(|reason| CommandError::damaged(&reason))?;
+    let steps = context.plan_steps(root).map_err(|reason| build_state_error(&reason))?;
     for step in steps.iter().filter(|step| is_repair(step)) {
         reporter.note(&format!("{step}: {}", step.reason()));
     }
@@ -276,7 +275,7 @@ fn set_up_control_plane(
             let spec = member.control_plane_spec();
             let observed = node_files::observe_node_files(root, &spec);
             let remaining_steps = plan::plan_control_plane(&spec, &observed, clock::unix_seconds())
-                .map_err(|reason| CommandError::damaged(&reason))?;
+                .map_err(|reason| build_state_error(&reason))?;
             execute_control_plane_steps(root, reporter, &spec, &remaining_steps, None)?;
         }
     }
@@ -381,13 +380,7 @@ fn start_unit(reporter: &mut BootReporter, unit: &str) {
 /// Returns the error for a failure that may be temporary.
 pub fn build_setup_error(error: impl Into<HostError>) -> CommandError {
     let error = error.into();
-    CommandError {
-        exit: Exit::Failure,
-        report: ErrorReport {
-            summary: "This machine could not be set up as a node".to_owned(),
-            reasons: vec![error.to_string()],
-            state: "The files on disk are unchanged; the next attempt continues from there.".to_owned(),
-            fix: vec![error.root_cause().suggest_fix().unwrap_or("remove the cause.").to_owned()],
-        },
-    }
+    let fix = error.root_cause().suggest_fix().unwrap_or("remove the cause.");
+    CommandError::new(Exit::Failure, "This machine could not be set up as a node", error, fix)
+        .with_state("The files on disk are unchanged; the next attempt continues from there.")
 }

@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::settings::{OsFragment, OsSettings, file_policy};
 use model::sources::{RawSources, parse_sources};
 
-use crate::boot::{AddressWait, BootReporter, CommandError, configure_operating_system};
+use crate::boot::{AddressWait, BootReporter, configure_operating_system};
 use crate::sources;
 use crate::sys::root::SystemRoot;
 use crate::sys::{systemd, wait};
@@ -39,14 +38,11 @@ pub fn download_remote_files(
     }
     for file in &inputs.remote_files {
         let download = || sources::download_file(root, file);
-        let body = wait::wait_until("a download", limit, RETRY_PAUSE, download).map_err(|timeout| CommandError {
-            exit: Exit::Failure,
-            report: ErrorReport {
-                summary: "A remote file of the Ignition config can't be used".to_owned(),
-                reasons: vec![format!("{} ({})", timeout.last_seen, file.origin)],
-                state: "No settings were saved.".to_owned(),
-                fix: vec!["check the URL, the digest and the server, and this machine's network and clock.".to_owned()],
-            },
+        let body = wait::wait_until("a download", limit, RETRY_PAUSE, download).map_err(|timeout| {
+            let reason = format!("{} ({})", timeout.last_seen, file.origin);
+            let fix = "check the URL, the digest and the server, and this machine's network and clock.";
+            CommandError::new(Exit::Failure, "A remote file of the Ignition config can't be used", reason, fix)
+                .with_state("No settings were saved.")
         })?;
         sources.downloads.insert(file.request_id(), body);
     }

@@ -4,55 +4,32 @@
 use std::time::Duration;
 
 use model::console_text::{self, ColorMode, ErrorReport};
-use model::exit::{BOOT_RETRY_INTERVAL_SECONDS, Exit};
+use model::exit::{BOOT_RETRY_INTERVAL_SECONDS, CommandError, Exit};
 use model::paths;
 use model::plan::StateError;
 use model::sources::reset;
 use model::timeline::{BootEvent, EventKind, StepOutcome};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, systemd};
 
-/// An error that ends a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommandError {
-    /// The exit code of the command.
-    pub exit: Exit,
-    /// The text for people.
-    pub report: ErrorReport,
-}
-
-impl CommandError {
-    /// Returns the error as JSON, for programs and for `kubeboot status`.
-    pub fn to_json(&self, command: &str) -> Value {
-        let ErrorReport { summary, reasons, state, fix } = &self.report;
-        json!({"command": command, "exit": self.exit.code(), "what": summary, "why": reasons, "state": state, "fix": fix})
-    }
-
-    /// Returns the error for a file that can't be created again and is missing, damaged, or not yet valid by this
-    /// clock.
-    pub fn damaged(reason: &StateError) -> Self {
-        let (exit, summary) = match reason {
-            // A time server may set the clock a moment later, so the boot is tried again.
-            StateError::ClockBehind { .. } => {
-                (Exit::Preflight, "This machine's clock is behind its cluster's certificates")
-            }
-            StateError::Newer(_) => (Exit::Failure, "This node waits for a newer kubeboot"),
-            _ => (Exit::Damaged, "Something that this node needs is damaged"),
-        };
-        CommandError {
-            exit,
-            report: ErrorReport {
-                summary: summary.to_owned(),
-                reasons: vec![reason.to_string()],
-                state: "Nothing was changed.".to_owned(),
-                fix: reason.fix(),
-            },
+/// Returns the error for a file that can't be created again and is missing, damaged, or not yet valid by this
+/// clock.
+pub fn build_state_error(reason: &StateError) -> CommandError {
+    let (exit, summary) = match reason {
+        // A time server may set the clock a moment later, so the boot is tried again.
+        StateError::ClockBehind { .. } => {
+            (Exit::Preflight, "This machine's clock is behind its cluster's certificates")
         }
-    }
+        StateError::Newer(_) => (Exit::Failure, "This node waits for a newer kubeboot"),
+        _ => (Exit::Damaged, "Something that this node needs is damaged"),
+    };
+    let mut error = CommandError::new(exit, summary, reason, "");
+    error.report.fix = reason.fix();
+    error
 }
 
 /// If a fix names `kubeboot reset`, adds the kernel parameter that does the same where nobody can log in.
@@ -298,13 +275,13 @@ mod tests {
         let path = "/etc/kubernetes/pki/ca.key".to_owned();
         let damaged =
             StateError::Irreplaceable { path, description: "a key".to_owned(), problem: "missing".to_owned() };
-        let error = CommandError::damaged(&damaged);
+        let error = build_state_error(&damaged);
         assert_eq!(add_reset_parameter(&root, &error.report), error.report, "the machine has no ID yet");
         let id = b"0123456789abcdef0123456789abcdef\n";
         files::write_atomic(&root.path(paths::MACHINE_ID), id, 0o444).unwrap();
         insta::assert_snapshot!(add_reset_parameter(&root, &error.report).render(ColorMode::Plain));
         let clock_error =
-            CommandError::damaged(&StateError::ClockBehind { path: String::new(), description: String::new(), now: 0 });
+            build_state_error(&StateError::ClockBehind { path: String::new(), description: String::new(), now: 0 });
         assert_eq!(add_reset_parameter(&root, &clock_error.report), clock_error.report);
         let rejection = ErrorReport { fix: vec!["kubeboot reset, then join".to_owned()], ..clock_error.report };
         assert!(add_reset_parameter(&root, &rejection).to_line().contains("kubeboot.reset="));

@@ -1,13 +1,12 @@
 //! Brings a cluster back on a new founder, from the backup that the setting `restore` names.
 
-use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use model::plan::record::NodeIdentity;
 use model::settings::format_ignored_setting;
 use model::settings::pinned::PinnedSettings;
 
-use crate::boot::{BootReporter, CommandError};
+use crate::boot::BootReporter;
 use crate::etcd::backup;
 use crate::release::volume;
 use crate::sys::error::{Context, HostError};
@@ -34,15 +33,9 @@ pub(super) fn restore_cluster(
         write(paths::NODE_IDENTITY, node.to_json(), 0o644)?;
         write(paths::PINNED_SETTINGS, settings.to_json(), 0o600)
     };
-    restore().map_err(|error| CommandError {
-        exit: Exit::Failure,
-        report: ErrorReport {
-            summary: "The backup could not be restored".to_owned(),
-            reasons: vec![error.to_string()],
-            state: "No cluster was started.".to_owned(),
-            fix: vec![
-                "attach a volume with the output of: age --decrypt --identity ~/.ssh/id_ed25519 BACKUP".to_owned(),
-            ],
-        },
+    restore().map_err(|error| {
+        let fix = "attach a volume with the output of: age --decrypt --identity ~/.ssh/id_ed25519 BACKUP";
+        CommandError::new(Exit::Failure, "The backup could not be restored", error, fix)
+            .with_state("No cluster was started.")
     })
 }

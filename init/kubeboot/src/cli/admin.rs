@@ -2,14 +2,13 @@
 
 use clap::Subcommand;
 use model::console_text::table;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::objects::AdminListEntry;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::token::compute_fingerprint;
 use protocol::admin::known_clusters::format_fingerprint;
 use protocol::admin::maintenance::{MaintenanceRequest, RECIPIENT_KEY_TYPES};
@@ -12,7 +12,6 @@ use serde_json::json;
 
 use crate::admin::client::output::AnswerWriter;
 use crate::admin::sink::AnswerSink;
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::{RequestScope, Target};

@@ -1,7 +1,7 @@
 //! `kubeboot check`: shows what a boot would make of settings. Works on any machine, without root, and changes nothing.
 
 use model::console_text::{ColorMode, ErrorReport, format_note};
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::facts::network_config::read_match_section;
 use model::revision::{Part, Revision};
 use model::settings::description::{DescribedSetting, describe_given_settings};
@@ -11,7 +11,7 @@ use model::sources::{REJECTED_STATE, parse_sources};
 use protocol::admin::key_line::collect_settings_keys;
 use serde_json::json;
 
-use crate::boot::{AddressWait, BootReporter, CommandError, EffectiveConfig, check_role, download_remote_files};
+use crate::boot::{AddressWait, BootReporter, EffectiveConfig, check_role, download_remote_files};
 use crate::cli::output::{self, print_json, print_text};
 use crate::cli::{OutputFormat, settings};
 use crate::sources;
@@ -96,10 +96,7 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
     } else {
         Ok(None)
     };
-    let role = role.map_err(|error| CommandError {
-        report: ErrorReport { state: REJECTED_STATE.to_owned(), ..error.report },
-        ..error
-    })?;
+    let role = role.map_err(|error| error.with_state(REJECTED_STATE))?;
     match args.output {
         OutputFormat::Json => {
             print_json(&json!({"role": role, "settings": settings, "notes": notes}))?;

@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::console_text::{self, ColorMode, ErrorReport};
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use model::settings::{SettingError, build_settings_error};
 use model::sources::manual;
 use zeroize::Zeroizing;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{finish_command, print_json};
 use crate::sources::{self, ManualSettingsError};
@@ -163,12 +162,5 @@ fn build_settings_error(problems: &[SettingError]) -> CommandError {
 
 /// Returns why the command did nothing.
 pub fn build_input_error(summary: &str, reason: impl ToString, fix: &str) -> CommandError {
-    let state = "Nothing was changed on this machine.".to_owned();
-    let report = ErrorReport {
-        summary: summary.to_owned(),
-        reasons: vec![reason.to_string()],
-        state,
-        fix: vec![fix.to_owned()],
-    };
-    CommandError { exit: Exit::BadInput, report }
+    CommandError::new(Exit::BadInput, summary, reason, fix).with_state("Nothing was changed on this machine.")
 }

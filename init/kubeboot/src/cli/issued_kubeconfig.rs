@@ -6,7 +6,7 @@ use std::path::Path;
 
 use model::certificates::{CertificateSpec, verification};
 use model::console_text::{self, ColorMode};
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::kubernetes::{API_PORT, kubeconfig};
 use model::settings::syntax::is_dns_name;
 use protocol::admin::AdminRequest;
@@ -14,7 +14,6 @@ use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::IssuedCertificate;
 use zeroize::Zeroizing;
 
-use crate::boot::CommandError;
 use crate::cli::output::{ArgumentError, build_error, print_text};
 use crate::cli::target::Connection;
 use crate::node::keys;

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::cluster_records::objects::format_role;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::sources::manual::TypedArguments;
 use model::token::{NodeRole, Token};
 use protocol::enrolment::join_handshake::check_token_role;
 use zeroize::Zeroizing;
 
-use crate::boot::{CommandError, describe_wrong_token};
+use crate::boot::describe_wrong_token;
 use crate::cli::OutputFormat;
 use crate::cli::init::{
     BootProgress, PrintNote, build_input_error, read_token_file, run_with_notes, save_typed_settings, start_boot_unit,

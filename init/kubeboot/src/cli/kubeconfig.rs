@@ -2,11 +2,10 @@
 
 use std::path::PathBuf;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::{AdminRequest, user};
 use serde_json::json;
 
-use crate::boot::CommandError;
 use crate::cli::output::{self, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, issued_kubeconfig, token};

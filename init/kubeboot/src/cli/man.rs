@@ -1,9 +1,8 @@
 //! `kubeboot man`: prints the manual page of a command. The program is the only file that an admin needs, and its pages
 //! always describe this version.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 
-use crate::boot::CommandError;
 use crate::cli::output::{self, build_error, print_text};
 use crate::cli::{OutputFormat, build_visible_command};
 

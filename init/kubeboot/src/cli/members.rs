@@ -1,12 +1,11 @@
 //! `kubeboot members`: shows the members of the gossip mesh, as the agent of this or another node sees them.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
 use protocol::mesh::text::render_members;
 use protocol::mesh::view::MeshView;
 use serde_json::json;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use model::console_text::replace_control_characters;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::node_removal::{RemovalProgress, build_report, format_follow_up};
 use protocol::admin::AdminRequest;
 use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
@@ -11,7 +11,6 @@ use protocol::admin::request::MAX_DRAIN_TIMEOUT;
 use serde_json::Value;
 
 use crate::admin::client::output::LineSink;
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};

@@ -3,13 +3,11 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use model::console_text::{ColorMode, ErrorReport};
-use model::exit::Exit;
-use protocol::admin::RequestError;
+use model::console_text::ColorMode;
+use model::exit::{CommandError, Exit};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 
 /// Ends a command. An error is printed as text on standard error, or as JSON on standard output.
@@ -29,14 +27,7 @@ pub fn finish_command(command: &str, output: OutputFormat, result: Result<Exit, 
 
 /// Returns the error of a command that changed nothing.
 pub fn build_error(exit: Exit, summary: &str, reason: impl ToString, fix: &str) -> CommandError {
-    RequestError::new(exit, summary, reason, fix).into()
-}
-
-impl From<RequestError> for CommandError {
-    fn from(error: RequestError) -> Self {
-        let report: ErrorReport = error.to_report();
-        CommandError { exit: Exit::from_code(error.exit), report }
-    }
+    CommandError::new(exit, summary, reason, fix)
 }
 
 /// Parses seconds, or a number with a unit.

@@ -1,14 +1,14 @@
 //! `kubeboot plan`: shows exactly the steps that `kubeboot boot` would take now, and changes nothing.
 
 use model::console_text::ErrorReport;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::plan::PlanStep;
 use model::{kubernetes, paths};
 use protocol::admin::inspection::Inspection;
 use serde_json::json;
 
 use crate::boot::{
-    AddressWait, BootContext, BootReporter, CommandError, build_setup_error, check_role, load_effective_config,
+    AddressWait, BootContext, BootReporter, build_setup_error, build_state_error, check_role, load_effective_config,
 };
 use crate::cli::OutputFormat;
 use crate::cli::inspection::inspect_node;
@@ -62,7 +62,7 @@ fn plan_changes(root: &SystemRoot) -> Result<Option<PlannedChanges>, CommandErro
     let config = load_effective_config(root, &mut reporter, AddressWait::None)?;
     let Some(role) = check_role(&config)? else { return Ok(None) };
     let context = BootContext::gather(root, &mut reporter, &config, role, AddressWait::None)?;
-    let steps = context.plan_steps(root).map_err(|reason| CommandError::damaged(&reason))?;
+    let steps = context.plan_steps(root).map_err(|reason| build_state_error(&reason))?;
     let render_context = context.render_context(root, "").map_err(build_setup_error)?;
     let steps = steps.into_iter().map(redact_step).collect();
     let files = kubernetes::render_boot_files(&render_context)

@@ -1,12 +1,12 @@
 //! `kubeboot preflight`: checks whether this machine can become a node or remain one. Writes nothing except the disk
 //! probe's file.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::preflight;
 use model::settings::Role;
 use protocol::admin::inspection::Inspection;
 
-use crate::boot::{self, BootReporter, CommandError};
+use crate::boot::{self, BootReporter};
 use crate::cli::OutputFormat;
 use crate::cli::inspection::inspect_node;
 use crate::cli::output::{self, print_text};

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::sources::manual::TypedArguments;
 use model::token::Seed;
 use model::welcome::{render_no_role, render_prompt_help, render_requested_tokens};
@@ -12,7 +12,6 @@ use model::{console_text, paths};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use crate::boot::CommandError;
 use crate::cli::init::{BOOT_UNIT, BootProgress, PrintNote};
 use crate::cli::{address_dialog, init, join};
 use crate::machine::console::Console;

@@ -1,11 +1,10 @@
 //! `kubeboot recovery-key`: shows the key that opens an encrypted `/var` without the TPM.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use protocol::admin::inspection::Inspection;
 use zeroize::Zeroizing;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::inspection::inspect_node;
 use crate::cli::output::{build_error, finish_command, print_result};

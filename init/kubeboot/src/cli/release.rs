@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::upgrade::cluster::steer_upgrade;
 use model::cluster_upgrade::commands::UpgradeCommand;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::health::HealthCheckResult;
 use model::paths;
 use model::release::{ReleaseKeys, ReleaseReadError};
@@ -12,7 +12,6 @@ use model::upgrade::status::{ReleaseStatus, render_history, render_slots};
 use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::json;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_result};
 use crate::cli::target::Target;

@@ -5,13 +5,12 @@
 use std::io::{self, IsTerminal as _};
 
 use model::console_text::replace_control_characters;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use protocol::admin::maintenance::{MaintenanceRequest, ResetAction, ResetTarget};
 use serde_json::{Value, json};
 
 use crate::admin::server::reset::apply_reset_action;
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_text};
 use crate::cli::target::Target;

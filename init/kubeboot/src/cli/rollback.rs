@@ -1,12 +1,10 @@
 //! `kubeboot rollback`: returns a machine or its cluster to the previous release, or ends its upgrade.
 
 use model::cluster_upgrade::commands::UpgradeCommand;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::upgrade::status::ReleaseStatus;
-use protocol::admin::RequestError;
 use protocol::admin::maintenance::MaintenanceRequest;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_result};
 use crate::cli::target::Target;
@@ -58,14 +56,13 @@ fn roll_back_machine(args: &Args, target: &Target) -> Result<(), CommandError> {
         follow_history(target, args.output, first, REBOOT_ALLOWANCE, |it| it.is_settled().then(|| it.clone()))?;
     let state = format!("The machine runs {}.", status.active.version);
     match &status.progress.recovery_problem {
-        Some(problem) => Err(RequestError::new(
+        Some(problem) => Err(CommandError::new(
             Exit::Failure,
             "The node is not healthy after the rollback",
             problem,
             "see: kubeboot status",
         )
-        .with_state(state)
-        .into()),
+        .with_state(state)),
         None => print_result(args.output, &status, &state),
     }
 }

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::console_text::LastMessage;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
+use protocol::admin::AdminRequest;
 use protocol::admin::maintenance::MaintenanceRequest;
-use protocol::admin::{AdminRequest, RequestError};
 use protocol::enrolment::api_server_releases::MAX_CONTROL_PLANES;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
 use crate::cli::upgrade::print_progress;
@@ -83,8 +82,8 @@ impl ControlPlanes {
         }
         let fix = format!("see what it waits for: kubeboot {}", self.status.command_line());
         let error =
-            RequestError::new(Exit::Timeout, "The rollout has not ended", "nothing has happened for two hours", &fix);
-        Err(error.with_state("It continues by itself.").into())
+            CommandError::new(Exit::Timeout, "The rollout has not ended", "nothing has happened for two hours", &fix);
+        Err(error.with_state("It continues by itself."))
     }
 }
 

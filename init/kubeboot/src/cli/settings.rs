@@ -5,14 +5,13 @@ use std::io;
 use model::cluster_upgrade::NodeFailure;
 use model::cluster_upgrade::settings::diff::SettingsDiff;
 use model::cluster_upgrade::view::ClusterUpgradeView;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::maintenance::{MaintenanceRequest, SettingsAction};
-use protocol::admin::{AbortError, AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::admin::sink::AnswerSink;
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, finish_command, parse_seconds_argument, print_json, print_result, print_text};
 use crate::cli::rollout::ControlPlanes;
@@ -143,8 +142,8 @@ pub(super) fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) 
         ),
     };
     print_progress(output, &view.render());
-    let error = RequestError::new(Exit::Failure, "The rollout of the settings has stopped", reason, &fix);
-    Err(error.with_state("No other node begins. Those that are done keep the new settings.").into())
+    let error = CommandError::new(Exit::Failure, "The rollout of the settings has stopped", reason, &fix);
+    Err(error.with_state("No other node begins. Those that are done keep the new settings."))
 }
 
 /// Collects the answer, and supplies the text.

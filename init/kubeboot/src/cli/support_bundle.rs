@@ -2,11 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
 
 use crate::admin::client::output::AnswerWriter;
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, build_error, print_text};
 use crate::cli::target::{RequestScope, Target};

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::newer_data::{ReadError, parse_json};
 use model::paths;
 use model::plan::record::ClusterRecord;
@@ -12,7 +12,7 @@ use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::exchange::explain_older_node;
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
-use protocol::admin::{AbortError, AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest};
 use protocol::mesh::view::MeshView;
 use serde::de::DeserializeOwned;
 
@@ -24,7 +24,6 @@ use crate::admin::server::programs::Programs;
 use crate::admin::server::service::{AdminService as _, MachineAdmin};
 use crate::admin::sink::AnswerSink;
 use crate::api_client::RenewableApiClient;
-use crate::boot::CommandError;
 use crate::cli::output::{ArgumentError, build_error};
 use crate::node::ThisNode;
 use crate::sys::environment::read_variable;
@@ -203,13 +202,8 @@ fn answer_without_node(request: &AdminRequest, sink: &mut dyn AnswerSink) -> Res
     request.validate()?;
     let machine = MachineAdmin { root: SystemRoot::host(), programs: Programs::default() };
     machine.handle_request(request, None, clock::unix_seconds(), sink).unwrap_or_else(|| {
-        Err(RequestError::new(
-            Exit::NoRole,
-            request.failure_summary(),
-            "this machine is not a node",
-            "name a node with --node.",
-        )
-        .into())
+        let (reason, fix) = ("this machine is not a node", "name a node with --node.");
+        Err(CommandError::new(Exit::NoRole, request.failure_summary(), reason, fix).into())
     })
 }
 
@@ -234,14 +228,13 @@ impl Connection {
         };
         match result {
             Ok(code) => Ok(Exit::from_code(code)),
-            Err(AbortError::Failed(error)) => Err(explain_older_node(request, error).into()),
-            Err(AbortError::OutputClosed) => Err(RequestError::new(
+            Err(AbortError::Failed(error)) => Err(explain_older_node(request, error)),
+            Err(AbortError::OutputClosed) => Err(CommandError::new(
                 Exit::Failure,
                 request.failure_summary(),
                 "the answer could not be written",
                 "check the output: the disk may be full, or the pipe closed.",
-            )
-            .into()),
+            )),
         }
     }
 
@@ -270,8 +263,6 @@ pub(super) fn parse_answer<T: DeserializeOwned>(request: &AdminRequest, answer: 
             ReadError::Damaged(reason) => format!("the answer can't be read: {reason}"),
         };
         let fix = "use the kubeboot of the node's release. The list commands show what was done.";
-        RequestError::new(Exit::Failure, request.failure_summary(), reason, fix)
-            .with_state(UNREADABLE_ANSWER_STATE)
-            .into()
+        CommandError::new(Exit::Failure, request.failure_summary(), reason, fix).with_state(UNREADABLE_ANSWER_STATE)
     })
 }

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use model::cluster_records::objects::{format_role, format_time};
 use model::cluster_records::{TokenOrigin, TokenRecord};
 use model::console_text::ColorMode;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::release::timestamp::Timestamp;
 use model::settings::{Role, is_host, normalize_host};
 use model::token::{JoinToken, NodeRole, Seed, Token};
@@ -19,7 +19,6 @@ use protocol::enrolment::message::ClusterIdentity;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, ArgumentError, build_error, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};

@@ -5,13 +5,12 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use model::console_text::table;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
 use protocol::admin::objects::UserListEntry;
 use protocol::admin::user::{UserRevocation, UserRole, UserSpec};
 use serde_json::json;
 
-use crate::boot::CommandError;
 use crate::cli::output::{self, print_json, print_text};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, issued_kubeconfig, token};

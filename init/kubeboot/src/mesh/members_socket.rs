@@ -7,9 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
-use protocol::admin::RequestError;
 use protocol::mesh::text::{MembersError, build_members_error};
 use protocol::mesh::view::MeshView;
 use tokio::io::AsyncWriteExt;
@@ -110,7 +109,7 @@ pub fn query_agent(root: &SystemRoot) -> Result<MeshView, MembersQueryError> {
 ///
 /// # Errors
 /// Why there is nothing to show, as a report for people.
-pub fn load_mesh_view(root: &SystemRoot) -> Result<MeshView, RequestError> {
+pub fn load_mesh_view(root: &SystemRoot) -> Result<MeshView, CommandError> {
     query_agent(root).map_err(|error| {
         let reason = match error {
             // A node has pinned settings. A user who can't read the directory is told to use root.
@@ -125,7 +124,7 @@ pub fn load_mesh_view(root: &SystemRoot) -> Result<MeshView, RequestError> {
             MembersQueryError::Failed { .. } => MembersError::Failed(error.to_string()),
         };
         let exit = if reason == MembersError::NotANode { Exit::NoRole } else { Exit::Failure };
-        RequestError::from_report(exit, build_members_error(&reason))
+        CommandError { exit, report: build_members_error(&reason) }
     })
 }
 
@@ -144,11 +143,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let root = SystemRoot::at(folder.path());
         let error = load_mesh_view(&root).unwrap_err();
-        assert_eq!(error, RequestError::from_report(Exit::NoRole, build_members_error(&MembersError::NotANode)));
+        assert_eq!(error, CommandError { exit: Exit::NoRole, report: build_members_error(&MembersError::NotANode) });
         let pinned = root.path(paths::PINNED_SETTINGS);
         std::fs::create_dir_all(pinned.parent().unwrap()).unwrap();
         files::write_volatile(&pinned, b"{}", 0o600).unwrap();
         let error = load_mesh_view(&root).unwrap_err();
-        assert_eq!(error, RequestError::from_report(Exit::Failure, build_members_error(&MembersError::AgentNotReady)));
+        assert_eq!(
+            error,
+            CommandError { exit: Exit::Failure, report: build_members_error(&MembersError::AgentNotReady) }
+        );
     }
 }

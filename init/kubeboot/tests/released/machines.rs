@@ -156,8 +156,8 @@ pub fn records_in_run_lose_nothing(sample: &Path) {
     for (event, line) in events.iter().zip(lines.lines()) {
         assert_keeps(&event.to_json_line().parse().unwrap(), &line.parse().unwrap(), &[], "events.jsonl");
     }
-    let error: protocol::admin::RequestError = serde_json::from_slice(&read(&root.path(paths::LAST_ERROR))).unwrap();
-    let rewritten = kubeboot::boot::CommandError::from(error).to_json("boot");
+    let error: model::exit::CommandError = serde_json::from_slice(&read(&root.path(paths::LAST_ERROR))).unwrap();
+    let rewritten = error.to_json("boot");
     assert_eq!(rewritten, read_json(&root.path(paths::LAST_ERROR)));
 }
 

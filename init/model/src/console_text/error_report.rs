@@ -3,11 +3,13 @@
 use crate::console_text::{ColorMode, TextStyle, replace_control_characters};
 
 /// An error for the console, the journal and `systemctl status`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ErrorReport {
     /// What failed, without a full stop.
+    #[serde(rename = "what")]
     pub summary: String,
     /// The reasons, one for each line.
+    #[serde(rename = "why")]
     pub reasons: Vec<String>,
     /// The state in which the error leaves the machine, as a sentence.
     pub state: String,

@@ -1,10 +1,10 @@
 //! The client's and the server's side of one admin request. Without I/O: frames in, frames and events out.
 
 use model::codec::DecodeError;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::upgrade::source::ReleaseSource;
 
-use crate::admin::frame::{Frame, RequestError, max_length};
+use crate::admin::frame::{Frame, max_length};
 use crate::admin::maintenance::MaintenanceRequest;
 use crate::admin::request::AdminRequest;
 
@@ -54,7 +54,7 @@ pub enum ClientStep {
     /// Ends the command with this exit code: the answer is complete.
     Done(u8),
     /// Reports that the node did not carry out the request.
-    Failed(RequestError),
+    Failed(CommandError),
     /// Reports that the answer can't be used.
     Invalid(AnswerError),
 }
@@ -130,9 +130,9 @@ impl ClientExchange {
 /// # Errors
 /// The error for the client: the frame is no request, comes from another release, or asks for something that is not
 /// allowed.
-pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, RequestError> {
+pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, CommandError> {
     let unreadable = |reason: &str| {
-        RequestError::new(Exit::BadInput, UNREADABLE_REQUEST, reason, "use the kubeboot of its release.")
+        CommandError::new(Exit::BadInput, UNREADABLE_REQUEST, reason, "use the kubeboot of its release.")
     };
     let body = match Frame::decode(bytes) {
         Ok(Frame::Request(body)) => body,
@@ -151,9 +151,9 @@ pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, RequestError> {
 
 /// Rewrites the error of a node that is older than a request. The node's own advice, to use the client of its release,
 /// does not help if that client lacks the command.
-pub fn explain_older_node(request: &AdminRequest, error: RequestError) -> RequestError {
+pub fn explain_older_node(request: &AdminRequest, error: CommandError) -> CommandError {
     let (command, other_way) = match request {
-        _ if error.what != UNREADABLE_REQUEST => return error,
+        _ if error.report.summary != UNREADABLE_REQUEST => return error,
         AdminRequest::Inspect(inspection) => {
             (inspection.command_name(), "look into its support bundle (kubeboot support-bundle)")
         }
@@ -165,7 +165,7 @@ pub fn explain_older_node(request: &AdminRequest, error: RequestError) -> Reques
     };
     let reason = format!("the node's release is too old for {command} with --node (kubeboot 0.1.0-beta)");
     let fix = format!("upgrade the node (kubeboot upgrade), or {other_way}.");
-    RequestError::new(Exit::BadInput, request.failure_summary(), reason, &fix)
+    CommandError::new(Exit::BadInput, request.failure_summary(), reason, &fix)
 }
 
 /// Splits an answer into frames.

@@ -4,17 +4,15 @@
 //! JSON, so that later releases can extend them. Answers are bytes that the client passes on as they arrive.
 
 use model::codec::DecodeError;
-use model::console_text::ErrorReport;
-use model::exit::Exit;
-use serde::{Deserialize, Serialize};
+use model::exit::CommandError;
 
 /// The format version, a frame's first byte.
 const FORMAT: u8 = 1;
 /// Length of the header, in bytes: format and kind.
 const HEADER_LENGTH: usize = 2;
-/// Longest text in a [`RequestError`], in characters.
+/// Longest text in a [`CommandError`], in characters.
 const MAX_TEXT_LENGTH: usize = 500;
-/// Most reasons, and most fixes, in a [`RequestError`].
+/// Most reasons, and most fixes, in a [`CommandError`].
 const MAX_LIST_LENGTH: usize = 8;
 
 /// The longest frame of each kind, in bytes, including its header.
@@ -43,70 +41,24 @@ pub enum Frame {
     /// Kind 3: the answer is complete, and the command ends with this exit code.
     Done(u8),
     /// Kind 4: the node did not carry out the request.
-    Failed(RequestError),
+    Failed(CommandError),
     /// Kind 5: the node asks for a part of the file that the request offers. The client sends it as [`Frame::Data`].
     Fetch { offset: u32, length: u32 },
 }
 
-/// Why a node did not carry out a request: an [`ErrorReport`] for the user, and the command's exit code.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub struct RequestError {
-    /// [`Exit::code`].
-    pub exit: u8,
-    /// What went wrong.
-    pub what: String,
-    /// The reasons.
-    pub why: Vec<String>,
-    /// The state after the error.
-    pub state: String,
-    /// How to fix it.
-    pub fix: Vec<String>,
-}
-
-impl RequestError {
-    /// Creates an error that changed nothing.
-    pub fn new(exit: Exit, what: &str, reason: impl ToString, fix: &str) -> Self {
-        RequestError {
-            exit: exit.code(),
-            what: what.to_owned(),
-            why: vec![reason.to_string()],
-            state: "Nothing was changed.".to_owned(),
-            fix: vec![fix.to_owned()],
+/// Truncates the texts to what fits on a screen. Their JSON then always fits in a frame.
+fn truncate_error(mut error: CommandError) -> CommandError {
+    let truncate = |text: &mut String| {
+        if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_LENGTH) {
+            text.truncate(end);
         }
+    };
+    [&mut error.report.summary, &mut error.report.state].into_iter().for_each(truncate);
+    for list in [&mut error.report.reasons, &mut error.report.fix] {
+        list.truncate(MAX_LIST_LENGTH);
+        list.iter_mut().for_each(truncate);
     }
-
-    /// Creates an error from a report.
-    pub fn from_report(exit: Exit, report: ErrorReport) -> Self {
-        let ErrorReport { summary, reasons, state, fix } = report;
-        RequestError { exit: exit.code(), what: summary, why: reasons, state, fix }
-    }
-
-    /// Replaces the state that the error left.
-    pub fn with_state(self, state: impl ToString) -> Self {
-        RequestError { state: state.to_string(), ..self }
-    }
-
-    /// Returns the report for the user.
-    pub fn to_report(&self) -> ErrorReport {
-        let RequestError { what: summary, why: reasons, state, fix, .. } = self.clone();
-        ErrorReport { summary, reasons, state, fix }
-    }
-
-    /// Truncates the texts to what fits on a screen. Their JSON then always fits in a frame.
-    fn truncated(mut self) -> Self {
-        let truncate = |text: &mut String| {
-            if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_LENGTH) {
-                text.truncate(end);
-            }
-        };
-        [&mut self.what, &mut self.state].into_iter().for_each(truncate);
-        for list in [&mut self.why, &mut self.fix] {
-            list.truncate(MAX_LIST_LENGTH);
-            list.iter_mut().for_each(truncate);
-        }
-        self
-    }
+    error
 }
 
 impl Frame {
@@ -123,7 +75,7 @@ impl Frame {
             }
             Frame::Done(code) => (3, HEADER_LENGTH + 1, vec![*code]),
             Frame::Failed(error) => {
-                let json = serde_json::to_vec(&error.clone().truncated()).expect("texts and a number");
+                let json = serde_json::to_vec(&truncate_error(error.clone())).expect("texts and a number");
                 (4, max_length::FAILED, json)
             }
         };
@@ -157,8 +109,8 @@ impl Frame {
                 [_, rest @ ..] => Err(DecodeError::TrailingBytes(rest.len())),
             },
             4 => {
-                let error: Result<RequestError, _> = serde_json::from_slice(&read_body(max_length::FAILED)?);
-                error.map(|error| Frame::Failed(error.truncated())).map_err(|_| DecodeError::InvalidForm("error"))
+                let error: Result<CommandError, _> = serde_json::from_slice(&read_body(max_length::FAILED)?);
+                error.map(|error| Frame::Failed(truncate_error(error))).map_err(|_| DecodeError::InvalidForm("error"))
             }
             5 => match body.as_chunks() {
                 ([offset, length], []) => {

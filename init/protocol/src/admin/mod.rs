@@ -26,7 +26,7 @@ pub mod worker_rejection;
 
 use std::time::Duration;
 
-pub use frame::RequestError;
+use model::exit::CommandError;
 pub use request::AdminRequest;
 
 /// How long the client waits for the next frame. A node that is still working sends one every [`KEEPALIVE_INTERVAL`].
@@ -43,13 +43,13 @@ pub const MAX_CONCURRENT_REQUESTS: usize = 16;
 #[derive(Debug)]
 pub enum AbortError {
     /// The request failed.
-    Failed(RequestError),
+    Failed(CommandError),
     /// Nobody receives the answer any more.
     OutputClosed,
 }
 
-impl From<RequestError> for AbortError {
-    fn from(error: RequestError) -> Self {
+impl From<CommandError> for AbortError {
+    fn from(error: CommandError) -> Self {
         AbortError::Failed(error)
     }
 }

@@ -6,12 +6,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::certificates::DAY;
 use model::console_text::replace_control_characters;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::facts::find_rfc1123_problem;
 use model::token::NodeRole;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::frame::RequestError;
 use crate::admin::inspection::Inspection;
 use crate::admin::key_line::{AdminKeyLine, MAX_LINE_LENGTH};
 use crate::admin::maintenance::MaintenanceRequest;
@@ -293,9 +292,9 @@ impl AdminRequest {
     ///
     /// # Errors
     /// Says what is wrong, with the fix.
-    pub fn validate(&self) -> Result<(), RequestError> {
+    pub fn validate(&self) -> Result<(), CommandError> {
         let reject =
-            |reason: String, fix: &str| Err(RequestError::new(Exit::BadInput, self.failure_summary(), reason, fix));
+            |reason: String, fix: &str| Err(CommandError::new(Exit::BadInput, self.failure_summary(), reason, fix));
         let check_ttl = |ttl: u64, max: u64| match ttl {
             1.. if ttl <= max => Ok(()),
             _ => reject(

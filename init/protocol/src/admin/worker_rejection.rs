@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use model::console_text::replace_control_characters;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 
-use crate::admin::RequestError;
 use crate::admin::request::AdminRequest;
 
 /// Most control planes that the error suggests.
@@ -13,13 +12,13 @@ const MAX_SUGGESTED_CONTROL_PLANES: usize = 3;
 
 /// Returns a worker's error for a request that only control planes serve. `name` is the worker's name,
 /// `control_planes` are the addresses that it knows.
-pub fn reject_on_worker(name: &str, request: &AdminRequest, control_planes: &[IpAddr]) -> RequestError {
+pub fn reject_on_worker(name: &str, request: &AdminRequest, control_planes: &[IpAddr]) -> CommandError {
     let command = replace_control_characters(&request.command_line());
     let reason = format!("{} is a worker, which answers only requests about itself", replace_control_characters(name));
     let suggest = |address: &IpAddr| format!("kubeboot --node {address} {command}");
     let suggestions: Vec<String> = control_planes.iter().take(MAX_SUGGESTED_CONTROL_PLANES).map(suggest).collect();
-    let mut error = RequestError::new(Exit::BadInput, request.failure_summary(), reason, "");
-    error.fix = match suggestions.as_slice() {
+    let mut error = CommandError::new(Exit::BadInput, request.failure_summary(), reason, "");
+    error.report.fix = match suggestions.as_slice() {
         [] => vec![format!(
             "this worker knows no control plane at the moment; name one: kubeboot --node CONTROL-PLANE {command}"
         )],
@@ -45,23 +44,23 @@ mod tests {
         let request = AdminRequest::NodeRemove { name: "w-2".into(), drain_timeout: Some(300) };
         let addresses = ["10.0.0.10", "fd00::10"].map(|address| address.parse().expect("an address"));
         let error = reject_on_worker("w-1", &request, &addresses);
-        assert_eq!(error.exit, 2);
+        assert_eq!(error.exit, Exit::BadInput);
         assert_eq!(
-            error.fix,
+            error.report.fix,
             [
                 "ask a control plane: kubeboot --node 10.0.0.10 node remove w-2 --drain-timeout 300",
                 "or another control plane: kubeboot --node fd00::10 node remove w-2 --drain-timeout 300"
             ]
         );
-        assert!(error.why[0].starts_with("w-1 is a worker"));
+        assert!(error.report.reasons[0].starts_with("w-1 is a worker"));
         let error = reject_on_worker("w-1", &AdminRequest::TokenList {}, &[]);
-        assert!(error.fix[0].ends_with("kubeboot --node CONTROL-PLANE token list"));
+        assert!(error.report.fix[0].ends_with("kubeboot --node CONTROL-PLANE token list"));
     }
 
     /// Returns the command that the error suggests to run on a control plane.
     fn suggested_command(request: &AdminRequest) -> String {
         let error = reject_on_worker("w-1", request, &["10.0.0.10".parse().expect("an address")]);
-        error.fix[0].trim_start_matches("ask a control plane: kubeboot --node 10.0.0.10 ").to_owned()
+        error.report.fix[0].trim_start_matches("ask a control plane: kubeboot --node 10.0.0.10 ").to_owned()
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::plan::record::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::exchange::split_answer;
@@ -18,7 +18,7 @@ use protocol::admin::exchange::{ClientEvent, ClientExchange, ClientStep};
 use protocol::admin::known_clusters::{ExpectedCluster, format_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::worker_rejection::reject_on_worker;
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, AdminRequest, FRAME_TIMEOUT, RequestError};
+use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, AdminRequest, FRAME_TIMEOUT};
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep, VerifiedNode};
 use protocol::enrolment::handshake_error::{HandshakeContext, HandshakeError};
 use protocol::enrolment::join_attempt::ServerAddress;
@@ -72,8 +72,8 @@ pub struct AdminConnection {
 const KEY_FIX: &str = "name an ssh key with --identity, or use ssh-add.";
 const FAILURE_SUMMARY: &str = "Unable to administer the cluster";
 
-fn build_connection_error(exit: Exit, reason: impl ToString, fix: &str) -> RequestError {
-    RequestError::new(exit, FAILURE_SUMMARY, reason, fix).with_state("No request was sent.")
+fn build_connection_error(exit: Exit, reason: impl ToString, fix: &str) -> CommandError {
+    CommandError::new(exit, FAILURE_SUMMARY, reason, fix).with_state("No request was sent.")
 }
 
 impl AdminClient {
@@ -81,7 +81,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// The reason, with its fix.
-    pub fn connect(&self) -> Result<AdminConnection, RequestError> {
+    pub fn connect(&self) -> Result<AdminConnection, CommandError> {
         let host = self.host.to_string();
         let known = known_clusters::load_clusters(&self.known_clusters_file)
             .map_err(|reason| build_connection_error(Exit::BadInput, reason, "repair or remove the file."))?;
@@ -128,7 +128,7 @@ impl AdminClient {
         &self,
         expected: &ExpectedCluster,
         identities: &[CandidateKey],
-    ) -> Result<AdminConnection, RequestError> {
+    ) -> Result<AdminConnection, CommandError> {
         let unreachable = |reason: String| {
             build_connection_error(Exit::Failure, reason, "check the address, and that TCP 7440 is open.")
         };
@@ -145,7 +145,7 @@ impl AdminClient {
                         continue;
                     }
                     Err(reason) => {
-                        last_error.why.push(reason.to_string());
+                        last_error.report.reasons.push(reason.to_string());
                         continue;
                     }
                 };
@@ -173,7 +173,7 @@ enum Retry {
 }
 
 struct ConnectionError {
-    error: RequestError,
+    error: CommandError,
     retry: Retry,
 }
 
@@ -278,12 +278,12 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
         | HandshakeError::InvalidStatement { .. } => (Exit::Rejected, Retry::Never),
         _ => (Exit::Failure, Retry::Never),
     };
-    let mut error = RequestError::from_report(exit, report);
+    let mut error = CommandError { exit, report };
     if matches!(retry, Retry::NextKey) {
-        error.why.push(format!("the last key that was tried is {}", identity.fingerprint()));
+        error.report.reasons.push(format!("the last key that was tried is {}", identity.fingerprint()));
     }
     if is_rsa && matches!(retry, Retry::NextKey) {
-        error.why.push("it is an RSA key, which a node with kubeboot 0.1.0-beta does not accept".to_owned());
+        error.report.reasons.push("it is an RSA key, which a node with kubeboot 0.1.0-beta does not accept".to_owned());
     }
     ConnectionError { error, retry }
 }
@@ -334,7 +334,7 @@ impl AdminConnection {
         let (server, summary) = (self.server_address, request.failure_summary());
         let failed = |reason: String| {
             let fix = "see what was done, and try again: kubeboot --node ADDRESS logs kubeboot-agent";
-            RequestError::new(Exit::Failure, summary, format!("{server}: {reason}"), fix)
+            CommandError::new(Exit::Failure, summary, format!("{server}: {reason}"), fix)
                 .with_state("It may have been done.")
         };
         let (mut exchange, frame) =

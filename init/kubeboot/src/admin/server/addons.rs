@@ -1,9 +1,8 @@
 //! Handles `kubeboot addon list` and `kubeboot addon apply`. The other subcommands change the cluster's settings.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::kubernetes::addons::AddOn;
 use model::settings::manifests;
-use protocol::admin::RequestError;
 use protocol::admin::redact::redact_line;
 
 use crate::admin::server::error::{MaintenanceError, MaintenanceResult};
@@ -36,7 +35,7 @@ pub(super) fn apply_manifests(
     }
     let mut objects = manifests::parse_json_objects(&text).map_err(|found| {
         let summary = "The manifests were not applied";
-        MaintenanceError::Explained(RequestError::new(Exit::BadInput, summary, found, "correct the file."))
+        MaintenanceError::Explained(CommandError::new(Exit::BadInput, summary, found, "correct the file."))
     })?;
     manifests::sort_for_applying(&mut objects);
     let wanted = AddOn { name: name.to_owned(), objects };
@@ -45,7 +44,7 @@ pub(super) fn apply_manifests(
         // The API server may go on to quote the object, which may be a Secret.
         let reason: String = error.to_string().chars().take_while(|it| *it != '{').take(600).collect();
         let (summary, fix) = ("Not all manifests were applied", "correct the cause, and run it again.");
-        let error = RequestError::new(Exit::Failure, summary, redact_line(&reason), fix);
+        let error = CommandError::new(Exit::Failure, summary, redact_line(&reason), fix);
         MaintenanceError::Explained(error.with_state("The objects before this one are applied. Nothing was removed."))
     })?;
     Ok(write_json(sink, &applied)?)

@@ -8,14 +8,14 @@ use std::time::Duration;
 use model::certificates::{CertificateAuthority, CertificateSpec, UnixSeconds, signing_request};
 use model::cluster_records::objects::format_time;
 use model::cluster_records::{TokenOrigin, TokenRecord};
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::kubernetes::API_PORT;
 use model::token::NodeRole;
 use model::welcome::tokens;
 use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
 use protocol::admin::objects::{AdminListEntry, FROM_SETTINGS, UserObject, list_admins, list_users};
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserSpec, format_binding_name};
-use protocol::admin::{AbortError, AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest};
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -154,8 +154,8 @@ impl AdminService for ControlPlaneAdmin {
     ) -> Result<u8, AbortError> {
         request.validate()?;
         let summary = request.failure_summary();
-        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
-        let invalid_request = |reason| RequestError::new(Exit::BadInput, summary, reason, "report this as a bug.");
+        let failed = |error: HostError| CommandError::new(Exit::Failure, summary, error, STATUS_HINT);
+        let invalid_request = |reason| CommandError::new(Exit::BadInput, summary, reason, "report this as a bug.");
         // For requests about the machine alone, the last known list of admins is enough. But issued credentials can't
         // be taken back, and changes affect the whole cluster, so those requests need the current list.
         if caller.ssh_key.is_some() && request.needs_current_admins() {
@@ -228,7 +228,7 @@ impl AdminService for ControlPlaneAdmin {
                     let reason =
                         format!("no worker was removed that had the name {name}, or the name was freed before");
                     let fix = "if a node has this name, remove the node: kubeboot node remove";
-                    Err(RequestError::new(Exit::Failure, summary, reason, fix).into())
+                    Err(CommandError::new(Exit::Failure, summary, reason, fix).into())
                 }
             },
             AdminRequest::NodeRemove { name, drain_timeout } => {
@@ -259,7 +259,7 @@ impl ControlPlaneAdmin {
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
         let summary = request.failure_summary();
-        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
+        let failed = |error: HostError| CommandError::new(Exit::Failure, summary, error, STATUS_HINT);
         match request {
             AdminRequest::TokenCreate { role, key, ttl, uses } => {
                 let public_key = key
@@ -275,7 +275,7 @@ impl ControlPlaneAdmin {
                     false => {
                         let reason = "a token with this id exists already";
                         let fix = "repeat the command: it creates another token.";
-                        Err(RequestError::new(Exit::Failure, summary, reason, fix).into())
+                        Err(CommandError::new(Exit::Failure, summary, reason, fix).into())
                     }
                 }
             }
@@ -291,7 +291,7 @@ impl ControlPlaneAdmin {
                     false => {
                         let reason = format!("there is no token with the id {id}");
                         let fix = "list the tokens: kubeboot token list";
-                        Err(RequestError::new(Exit::Failure, summary, reason, fix).into())
+                        Err(CommandError::new(Exit::Failure, summary, reason, fix).into())
                     }
                 }
             }
@@ -310,7 +310,7 @@ impl ControlPlaneAdmin {
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
         let summary = "No admin was removed";
-        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
+        let failed = |error: HostError| CommandError::new(Exit::Failure, summary, error, STATUS_HINT);
         let matches_key = |line: &AdminKeyLine| {
             line.fingerprint() == key.trim() || AdminKeyLine::parse(key).is_ok_and(|parsed| parsed.key == line.key)
         };
@@ -318,7 +318,7 @@ impl ControlPlaneAdmin {
             let reason = "it is the last admin: nobody could administer the cluster over the network any more";
             let fix = "add another first: kubeboot admin add; or, if that is what you want, --yes-remove-the-last. \
                        Afterwards: kubeboot.admin= with another key on a control plane's kernel command line.";
-            RequestError::new(Exit::BadInput, summary, reason, fix)
+            CommandError::new(Exit::BadInput, summary, reason, fix)
         };
         let all = self.current_admins().map_err(failed)?;
         let count = all.len();
@@ -336,7 +336,7 @@ impl ControlPlaneAdmin {
             let reason = "there is no such admin";
             let fix =
                 "list the admins: kubeboot admin list; an admin who is not listed can be removed by the whole key";
-            return Err(RequestError::new(Exit::Failure, summary, reason, fix).into());
+            return Err(CommandError::new(Exit::Failure, summary, reason, fix).into());
         };
         // Two admins may remove each other at the same time. Because both requests check again afterwards, at least one
         // of them restores the removed key.
@@ -400,7 +400,7 @@ impl ControlPlaneAdmin {
         let failed = |state: &str| {
             let state = state.to_owned();
             move |reason: HostError| {
-                RequestError::new(Exit::Failure, "No user was created", reason, STATUS_HINT).with_state(&state)
+                CommandError::new(Exit::Failure, "No user was created", reason, STATUS_HINT).with_state(&state)
             }
         };
         let build_record = |before: Option<&UserObject>| UserObject::new(user, &caller.name, now, before);
@@ -436,12 +436,12 @@ impl ControlPlaneAdmin {
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
         let summary = "No user was revoked";
-        let failed = |error: HostError| RequestError::new(Exit::Failure, summary, error, STATUS_HINT);
+        let failed = |error: HostError| CommandError::new(Exit::Failure, summary, error, STATUS_HINT);
         let user = self.accounts.get_user(name).map_err(failed)?;
         let bindings = find_user_bindings(&*self.cluster_api, name).map_err(failed)?;
         if user.is_none() && bindings.is_empty() {
             let reason = format!("there is no user {name}");
-            return Err(RequestError::new(Exit::Failure, summary, reason, "list the users: kubeboot user list").into());
+            return Err(CommandError::new(Exit::Failure, summary, reason, "list the users: kubeboot user list").into());
         }
         let mut deleted_bindings = Vec::new();
         for binding in bindings.iter().filter(|binding| binding.managed_by_kubeboot) {

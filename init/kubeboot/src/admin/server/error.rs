@@ -1,7 +1,7 @@
 //! Why a maintenance request ends early.
 
-use model::exit::Exit;
-use protocol::admin::{AbortError, RequestError};
+use model::exit::{CommandError, Exit};
+use protocol::admin::AbortError;
 
 use crate::sys::error::HostError;
 
@@ -9,7 +9,7 @@ pub(super) enum MaintenanceError {
     /// An operation failed, and changed nothing.
     Host(HostError),
     /// An error that lacks only the request's summary.
-    Explained(RequestError),
+    Explained(CommandError),
     Aborted(AbortError),
 }
 
@@ -29,9 +29,16 @@ impl From<AbortError> for MaintenanceError {
 pub(super) type MaintenanceResult = Result<u8, MaintenanceError>;
 
 pub(super) fn refuse(reason: impl ToString, fix: &str) -> MaintenanceError {
-    MaintenanceError::Explained(RequestError::new(Exit::Rejected, "", reason, fix))
+    MaintenanceError::Explained(CommandError::new(Exit::Rejected, "", reason, fix))
+}
+
+/// Refuses for reasons that each name their own fix.
+pub(super) fn refuse_with_reasons(reasons: Vec<String>) -> MaintenanceError {
+    let mut error = CommandError::new(Exit::Rejected, "", "", "");
+    (error.report.reasons, error.report.fix) = (reasons, Vec::new());
+    MaintenanceError::Explained(error)
 }
 
 pub(super) fn fail(reason: impl ToString, state: &str, fix: &str) -> MaintenanceError {
-    MaintenanceError::Explained(RequestError::new(Exit::Failure, "", reason, fix).with_state(state))
+    MaintenanceError::Explained(CommandError::new(Exit::Failure, "", reason, fix).with_state(state))
 }

@@ -7,9 +7,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
+use protocol::admin::AbortError;
 use protocol::admin::inspection::{Inspection, InspectionOutput};
-use protocol::admin::{AbortError, RequestError};
 
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::programs::Programs;
@@ -39,7 +39,7 @@ pub(super) fn write_inspection(
     sink: &mut dyn AnswerSink,
 ) -> Result<u8, AbortError> {
     let output = run_inspection(programs, inspection, sink).map_err(|error| {
-        RequestError::new(Exit::Failure, inspection.failure_summary(), error, "see why: kubeboot --node ADDRESS logs")
+        CommandError::new(Exit::Failure, inspection.failure_summary(), error, "see why: kubeboot --node ADDRESS logs")
     })?;
     write_json(sink, &output)
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use model::api_objects::format_node_pods_path;
 use model::etcd::snapshots::SnapshotKind;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::node_removal::list_drain_warnings;
+use protocol::admin::AbortError;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, ResetTarget};
-use protocol::admin::{AbortError, RequestError};
 use serde_json::json;
 
 use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse};
@@ -40,9 +40,12 @@ pub(super) fn handle_request(
     dispatch_request(root, caller, request, admins, sink).map_err(|error| match error {
         MaintenanceError::Host(error) => {
             let fix = error.root_cause().suggest_fix().unwrap_or("remove the cause, and run the command again.");
-            RequestError::new(Exit::Failure, summary, error, fix).into()
+            CommandError::new(Exit::Failure, summary, error, fix).into()
         }
-        MaintenanceError::Explained(error) => RequestError { what: summary.to_owned(), ..error }.into(),
+        MaintenanceError::Explained(mut error) => {
+            error.report.summary = summary.to_owned();
+            error.into()
+        }
         MaintenanceError::Aborted(error) => error,
     })
 }

@@ -6,9 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::redact::Redactor;
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, KEEPALIVE_INTERVAL, RequestError};
+use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, KEEPALIVE_INTERVAL};
 
 use crate::admin::sink::AnswerSink;
 use crate::sys::systemd;
@@ -58,7 +58,7 @@ pub fn write_logs(
     if let Some(unit) = unit.filter(|unit| (programs.is_unit_unknown)(unit)) {
         let (summary, reason) = ("The logs can't be shown", format!("there is no unit {unit}"));
         let fix = "correct the name, such as kubelet, or leave it out to see the logs of all units.";
-        return Err(RequestError::new(Exit::BadInput, summary, reason, fix).into());
+        return Err(CommandError::new(Exit::BadInput, summary, reason, fix).into());
     }
     let mut arguments = vec!["--no-pager".to_owned(), "--quiet".to_owned(), "--output=short-iso".to_owned()];
     arguments.push(format!("--lines={lines}"));
@@ -97,7 +97,7 @@ pub fn stream_program_output(
     sink: &mut dyn AnswerSink,
 ) -> Result<(), AbortError> {
     let failed =
-        |reason: String| RequestError::new(Exit::Failure, summary, reason, "try again, or see: kubeboot status");
+        |reason: String| CommandError::new(Exit::Failure, summary, reason, "try again, or see: kubeboot status");
     let (name, first_arguments) =
         program.split_first().ok_or_else(|| failed("no program is configured for it".to_owned()))?;
     let child = Command::new(name)

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::node_removal::{RemovalProgress, RemovalStep, plan_removal};
-use protocol::admin::{AbortError, RequestError};
+use protocol::admin::AbortError;
 
 use crate::admin::server::keepalive::Keepalive;
 use crate::admin::sink::AnswerSink;
@@ -27,8 +27,8 @@ pub fn remove_node(
     sink: &mut dyn AnswerSink,
 ) -> Result<u8, AbortError> {
     let facts = removal.facts();
-    let steps = plan_removal(facts, drain_timeout.is_some())
-        .map_err(|report| RequestError::from_report(Exit::Rejected, report))?;
+    let steps =
+        plan_removal(facts, drain_timeout.is_some()).map_err(|report| CommandError { exit: Exit::Rejected, report })?;
     let mut completed: Vec<&'static str> = Vec::new();
     let mut may_stop = true;
     for step in &steps {
@@ -61,9 +61,9 @@ pub fn remove_node(
 }
 
 /// Builds the error for a node that was not removed, for a reason that may pass.
-pub fn build_removal_error(name: &str, reason: &str) -> RequestError {
+pub fn build_removal_error(name: &str, reason: &str) -> CommandError {
     let fix = "when the cause is fixed, repeat the request: the removal continues from there.";
-    RequestError::new(Exit::Failure, &format!("The node {name} was not removed"), reason, fix)
+    CommandError::new(Exit::Failure, &format!("The node {name} was not removed"), reason, fix)
 }
 
 fn write_progress(sink: &mut dyn AnswerSink, progress: &RemovalProgress) -> Result<(), AbortError> {

@@ -1,8 +1,7 @@
 //! Requests or cancels this machine's reset. The request is only a marker: the next boot removes the state.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
-use protocol::admin::RequestError;
 use protocol::admin::maintenance::ResetAction;
 
 use crate::cluster::maintenance::stop_machine;
@@ -10,11 +9,11 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files};
 
-pub fn apply_reset_action(root: &SystemRoot, action: ResetAction) -> Result<(), RequestError> {
+pub fn apply_reset_action(root: &SystemRoot, action: ResetAction) -> Result<(), CommandError> {
     let marker = root.path(paths::RESET_REQUEST);
     let explain = |summary: &str, error: HostError| {
         let fix = error.root_cause().suggest_fix().unwrap_or("check /var. Without --node, the command needs root.");
-        RequestError::new(Exit::Failure, summary, error, fix)
+        CommandError::new(Exit::Failure, summary, error, fix)
     };
     if action == ResetAction::Cancel {
         let removed = files::remove_file(&marker).context(format!("can't remove {}", paths::RESET_REQUEST));
@@ -27,7 +26,7 @@ pub fn apply_reset_action(root: &SystemRoot, action: ResetAction) -> Result<(), 
     if action == ResetAction::Reboot {
         stop_machine(root, "reboot").map_err(|error| {
             let fix = "restart the machine in another way, or run the command with --cancel.";
-            RequestError::new(Exit::Failure, "The machine keeps running", error, fix)
+            CommandError::new(Exit::Failure, "The machine keeps running", error, fix)
                 .with_state("It will be reset when it starts next.")
         })?;
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use model::certificates::UnixSeconds;
-use model::exit::Exit;
-use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS, RequestError};
+use model::exit::{CommandError, Exit};
+use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS};
 
 use crate::admin::server::programs::{Programs, write_logs};
 use crate::admin::server::store::ClusterApi;
@@ -61,11 +61,11 @@ pub trait AdminService: Send + Sync {
         match caller.ssh_key.as_ref().map_or(Ok(true), |key| self.is_admin(key)) {
             Ok(true) => Ok(()),
             Ok(false) => {
-                Err(RequestError::new(Exit::Rejected, summary, "it was removed", "ask another admin to add the key.")
+                Err(CommandError::new(Exit::Rejected, summary, "it was removed", "ask another admin to add the key.")
                     .into())
             }
             Err(reason) => {
-                Err(RequestError::new(Exit::Failure, summary, reason, "see how the cluster is: kubeboot status").into())
+                Err(CommandError::new(Exit::Failure, summary, reason, "see how the cluster is: kubeboot status").into())
             }
         }
     }
@@ -134,7 +134,7 @@ impl MachineAdmin {
         // A separate process. Where the agent is not allowed to look, the command says so as it does to any user.
         let output = process::capture_output(&self.programs.kubeboot.to_string_lossy(), &arguments, STATUS_TIMEOUT);
         let output = output.map_err(|error| {
-            RequestError::new(Exit::Failure, "The machine's status can't be shown", error, "try again in a moment.")
+            CommandError::new(Exit::Failure, "The machine's status can't be shown", error, "try again in a moment.")
         })?;
         sink.write_part(output.stdout.as_bytes())?;
         Ok(output.status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(Exit::Failure.code()))

@@ -3,8 +3,8 @@
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
-use model::exit::Exit;
-use protocol::admin::frame::{Frame, RequestError, max_length};
+use model::exit::{CommandError, Exit};
+use protocol::admin::frame::{Frame, max_length};
 use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, exchange};
 use tracing::info;
 
@@ -21,7 +21,7 @@ pub fn serve_admin(channel: &mut Channel, service: &dyn AdminService, caller: &C
     channel.set_timeouts(ChannelTimeouts { message: CLIENT_TIMEOUT, total: ADMIN_REQUEST_TIMEOUT });
     let request = match channel.receive(max_length::REQUEST) {
         Ok(bytes) => exchange::parse_request(&bytes),
-        Err(ChannelError::TooLong(malformed)) => Err(RequestError::new(
+        Err(ChannelError::TooLong(malformed)) => Err(CommandError::new(
             Exit::BadInput,
             "The node can't read the request",
             malformed,
@@ -32,7 +32,7 @@ pub fn serve_admin(channel: &mut Channel, service: &dyn AdminService, caller: &C
     let request = match request {
         Ok(request) => request,
         Err(error) => {
-            info!("admin {} at {from} was rejected: {}", caller.name, error.to_report().to_line());
+            info!("admin {} at {from} was rejected: {}", caller.name, error.report.to_line());
             return send_frame(channel, &Frame::Failed(error));
         }
     };
@@ -41,7 +41,7 @@ pub fn serve_admin(channel: &mut Channel, service: &dyn AdminService, caller: &C
     let mut sink = FrameSink { channel, service, caller, is_closed: false };
     let result = match service.acquire_permit() {
         Some(_permit) => service.handle_request(caller, &request, clock::unix_seconds(), &mut sink),
-        None => Err(AbortError::Failed(RequestError::new(
+        None => Err(AbortError::Failed(CommandError::new(
             Exit::Failure,
             request.failure_summary(),
             "the node is already handling its maximum number of requests",
@@ -51,7 +51,7 @@ pub fn serve_admin(channel: &mut Channel, service: &dyn AdminService, caller: &C
     let outcome = match &result {
         Ok(0) => "done".to_owned(),
         Ok(code) => format!("ended with {code}"),
-        Err(AbortError::Failed(error)) => format!("not done: {}", error.to_report().to_line()),
+        Err(AbortError::Failed(error)) => format!("not done: {}", error.report.to_line()),
         Err(AbortError::OutputClosed) => "aborted: the client disconnected".to_owned(),
     };
     info!("admin {} at {from}: {request}: {outcome} ({:.1} s)", caller.name, start.elapsed().as_secs_f64());

@@ -8,15 +8,14 @@ use model::cluster_upgrade::order::WaitReason;
 use model::cluster_upgrade::report::ClusterNode;
 use model::cluster_upgrade::settings::{self, diff::SettingsDiff};
 use model::cluster_upgrade::view::ClusterUpgradeView;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::settings::SettingError;
 use model::settings::addons::find_address_conflict;
 use model::upgrade::UpgradeOptions;
-use protocol::admin::RequestError;
 use protocol::admin::maintenance::SettingsAction;
 use serde_json::{Value, json};
 
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse, refuse_with_reasons};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::service::Caller;
 use crate::admin::sink::{AnswerSink, write_json};
@@ -32,13 +31,13 @@ use crate::upgrade::settings::requests;
 
 impl From<RevisionError> for MaintenanceError {
     fn from(error: RevisionError) -> Self {
-        let bad_input = RequestError::new(Exit::BadInput, "", &error, "create the Secret first.");
+        let mut bad_input = CommandError::new(Exit::BadInput, "", &error, "create the Secret first.");
         match error {
-            RevisionError::Invalid(errors) => MaintenanceError::Explained(RequestError {
-                why: errors.iter().map(ToString::to_string).collect(),
-                fix: errors.iter().map(SettingError::describe_fix).collect(),
-                ..bad_input
-            }),
+            RevisionError::Invalid(errors) => {
+                bad_input.report.reasons = errors.iter().map(ToString::to_string).collect();
+                bad_input.report.fix = errors.iter().map(SettingError::describe_fix).collect();
+                MaintenanceError::Explained(bad_input)
+            }
             RevisionError::Secret(_) => MaintenanceError::Explained(bad_input),
             RevisionError::Api(error) => HostError::from(error).into(),
         }
@@ -107,15 +106,13 @@ impl Cluster<'_> {
         let (object, nodes) = (store::read_object(self.api)?, store::list_nodes(self.api, "")?);
         let revision = cluster::build_revision(self.api, &object.state, text)?;
         if let Some(node) = nodes.iter().find(|node| node.is_too_old_for(&revision)) {
-            let why = vec![WaitReason::ReleaseTooOld(node.name.clone()).to_string()];
-            let error = RequestError { why, fix: Vec::new(), ..RequestError::new(Exit::Rejected, "", "", "") };
-            return Err(MaintenanceError::Explained(error));
+            return Err(refuse_with_reasons(vec![WaitReason::ReleaseTooOld(node.name.clone()).to_string()]));
         }
         let addresses: Vec<_> = nodes.iter().filter_map(|node| Some((node.name.as_str(), node.address?))).collect();
         let wanted =
             addons::read_selection(self.api, self.this_node, Some(&revision))?.lay_over(&self.this_node.settings);
         if let Some(conflict) = find_address_conflict(&wanted, &addresses) {
-            return Err(MaintenanceError::Explained(RequestError::new(
+            return Err(MaintenanceError::Explained(CommandError::new(
                 Exit::BadInput,
                 "",
                 conflict,

@@ -8,12 +8,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use model::api_objects::{NODES_PATH, PODS_PATH};
 use model::certificates::UnixSeconds;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use model::timeline::TimelineFormat;
+use protocol::admin::AbortError;
 use protocol::admin::inspection::Inspection;
 use protocol::admin::redact::Redactor;
-use protocol::admin::{AbortError, RequestError};
 use serde_json::{Value, json};
 
 use crate::admin::server::inspection::run_inspection;
@@ -113,7 +113,7 @@ pub fn write_bundle(
             *keepalive_interval,
             &mut text,
         ) {
-            text.extend_from_slice(error.to_report().to_line().as_bytes());
+            text.extend_from_slice(error.report.to_line().as_bytes());
         }
         bundle.add_file(name, text)?;
     }
@@ -202,7 +202,7 @@ fn redact_end(contents: &[u8], max_length: usize) -> Vec<u8> {
 }
 
 fn build_write_error(error: std::io::Error) -> AbortError {
-    RequestError::new(Exit::Failure, "No support bundle was created", error, "report this as a bug.").into()
+    CommandError::new(Exit::Failure, "No support bundle was created", error, "report this as a bug.").into()
 }
 
 /// Reduces an object to known fields, because users may put secrets into any other.

@@ -20,10 +20,10 @@ use model::upgrade::plan::{UpgradeFacts, plan_upgrade};
 use model::upgrade::rules::Refusal;
 use model::upgrade::source::ReleaseSource;
 use model::upgrade::{UpgradeOptions, choose_rollback};
+use protocol::admin::AbortError;
 use protocol::admin::maintenance::UpgradeMessage;
-use protocol::admin::{AbortError, RequestError};
 
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse, refuse_with_reasons};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::service::Caller;
 use crate::admin::sink::{AnswerSink, write_json};
@@ -120,8 +120,7 @@ fn ensure_allowed(refusals: &[Refusal]) -> Result<(), MaintenanceError> {
 }
 
 fn explain_refusals(refusals: &[Refusal]) -> MaintenanceError {
-    let why = refusals.iter().take(16).map(Refusal::to_string).collect();
-    MaintenanceError::Explained(RequestError { why, fix: Vec::new(), ..RequestError::new(Exit::Rejected, "", "", "") })
+    refuse_with_reasons(refusals.iter().take(16).map(Refusal::to_string).collect())
 }
 
 /// Returns how many bytes came from the source.

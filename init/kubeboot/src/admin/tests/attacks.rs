@@ -56,7 +56,7 @@ pub(super) fn receive_rejection(channel: &mut Channel) -> Rejection {
     }
 }
 
-pub(super) fn receive_error(channel: &mut Channel) -> RequestError {
+pub(super) fn receive_error(channel: &mut Channel) -> CommandError {
     match Frame::decode(&channel.receive(frame::max_length::ANSWER).unwrap()) {
         Ok(Frame::Failed(error)) => error,
         other => panic!("{other:?}"),
@@ -96,8 +96,8 @@ fn server_of_another_cluster_gets_no_signature() {
     let (cluster, other) = (TestCluster::new(), TestCluster::new());
     let client = AdminClient { host: other.address.to_string().parse().unwrap(), ..cluster.admin_client(ADA) };
     let error = client.connect().err().unwrap();
-    assert_eq!(error.exit, 7);
-    assert!(error.why[0].contains("does not belong to the expected cluster"), "{error:?}");
+    assert_eq!(error.exit, Exit::Rejected);
+    assert!(error.report.reasons[0].contains("does not belong to the expected cluster"), "{error:?}");
     assert!(other.wait_for_log("rejected").contains("it expects another cluster"));
 
     // If the address is known for one cluster, another cluster there is rejected, whatever fingerprint the user
@@ -108,9 +108,9 @@ fn server_of_another_cluster_gets_no_signature() {
     std::fs::write(cluster.known_clusters_file(), moved).unwrap();
     let with_fingerprint = AdminClient { fingerprint: Some(other.fingerprint()), ..client.clone() };
     let error = with_fingerprint.connect().err().unwrap();
-    assert!(error.exit == 7 && error.why[0].starts_with("WARNING"), "{error:?}");
+    assert!(error.exit == Exit::Rejected && error.report.reasons[0].starts_with("WARNING"), "{error:?}");
     let with_cluster_id = AdminClient { cluster_id: Some("0".repeat(32)), ..client };
-    assert!(with_cluster_id.connect().err().unwrap().why[0].contains("not to 000"));
+    assert!(with_cluster_id.connect().err().unwrap().report.reasons[0].contains("not to 000"));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn man_in_the_middle_gets_no_signature() {
     let cluster = TestCluster::new();
     let host = start_tls_interceptor(cluster.address).to_string().parse().unwrap();
     let error = AdminClient { host, ..cluster.admin_client(ADA) }.connect().err().unwrap();
-    assert_eq!(error.exit, 7);
+    assert_eq!(error.exit, Exit::Rejected);
     assert!(
         !cluster.known_clusters_file().exists(),
         "the client remembers only clusters that have proven their identity"
@@ -158,8 +158,8 @@ fn removed_admin_cannot_return_over_an_open_connection() {
     let _: Value = cluster.request_json(BOB, &remove);
     let back = AdminRequest::AdminAdd { key: public_line(ADA, "") };
     channel.send(&Frame::Request(back.to_json()).encode().unwrap()).unwrap();
-    assert_eq!(receive_error(&mut channel).exit, 7);
-    assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+    assert_eq!(receive_error(&mut channel).exit, Exit::Rejected);
+    assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn removed_admin_cannot_stop_an_upgrade() {
         cluster.request_json(BOB, &AdminRequest::AdminRemove { key: public_line(ADA, ""), allow_last: false });
     let rollback = AdminRequest::Maintenance(MaintenanceRequest::Rollback { reboot: false, force: true });
     channel.send(&Frame::Request(rollback.to_json()).encode().unwrap()).unwrap();
-    assert_eq!(receive_error(&mut channel).why, ["it was removed"]);
+    assert_eq!(receive_error(&mut channel).report.reasons, ["it was removed"]);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn oversized_and_malformed_requests_are_rejected() {
     let cluster = TestCluster::new();
     let mut channel = connect_as_admin(&cluster, &cluster.address, ADA);
     channel.send(&vec![1; frame::max_length::REQUEST + 1]).unwrap();
-    assert!(receive_error(&mut channel).why[0].contains("at most 16386"));
+    assert!(receive_error(&mut channel).report.reasons[0].contains("at most 16386"));
     assert!(matches!(channel.receive(frame::max_length::ANSWER), Err(ChannelError::Closed)));
 
     for bytes in [
@@ -197,7 +197,7 @@ fn oversized_and_malformed_requests_are_rejected() {
         let mut channel = connect_as_admin(&cluster, &cluster.address, ADA);
         channel.send(bytes).unwrap();
         let error = receive_error(&mut channel);
-        assert_eq!(error.exit, 2, "{bytes:?}");
+        assert_eq!(error.exit, Exit::BadInput, "{bytes:?}");
     }
     // One request per connection.
     let mut channel = connect_as_admin(&cluster, &cluster.address, ADA);
@@ -237,10 +237,10 @@ fn ssh_agent_signs_and_keys_of_non_admins_are_skipped() {
     let public = cluster.folder.path().join("bob.pub");
     std::fs::write(&public, public_line(BOB, "bob")).unwrap();
     let with_key_file = AdminClient { ssh_keys: SshKeySources { identity_file: Some(public), ..keys }, ..client };
-    assert_eq!(with_key_file.connect().err().unwrap().exit, 7);
+    assert_eq!(with_key_file.connect().err().unwrap().exit, Exit::Rejected);
     let without_keys = AdminClient { ssh_keys: SshKeySources::default(), ..with_key_file };
     let error = without_keys.connect().err().unwrap();
-    assert!(error.exit == 2 && error.why[0].contains("SSH_AUTH_SOCK is not set"), "{error:?}");
+    assert!(error.exit == Exit::BadInput && error.report.reasons[0].contains("SSH_AUTH_SOCK is not set"), "{error:?}");
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn requests_over_the_concurrency_limit_are_rejected() {
     let permits: Vec<_> = std::iter::from_fn(|| cluster.control_plane.admin.acquire_permit()).collect();
     assert_eq!(permits.len(), protocol::admin::MAX_CONCURRENT_REQUESTS);
     let error = cluster.request(ADA, &AdminRequest::UserList {}).unwrap_err();
-    assert!(error.exit == 1 && error.fix[0].contains("another node"), "{error:?}");
+    assert!(error.exit == Exit::Failure && error.report.fix[0].contains("another node"), "{error:?}");
     drop(permits);
     assert!(cluster.request(ADA, &AdminRequest::UserList {}).is_ok());
 }

@@ -34,7 +34,7 @@ fn inspections_run_as_valid_commands_without_the_api() {
 #[test]
 fn inspection_without_output_is_an_error() {
     let cluster = TestCluster::with_programs(Programs { systemd_run: "false", ..fake_programs() });
-    assert!(cluster.request(ADA, &PLAN).unwrap_err().why[0].contains("without an answer"));
+    assert!(cluster.request(ADA, &PLAN).unwrap_err().report.reasons[0].contains("without an answer"));
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn reset_needs_an_admin_and_the_name_of_the_node() {
     let ResetTarget { name, control_plane } = cluster.request_json(ADA, &RESET_TARGET);
     let send = |person, name: &str, action| {
         let request = AdminRequest::Maintenance(MaintenanceRequest::Reset { name: name.to_owned(), action });
-        (cluster.request(person, &request).map_or_else(|error| error.exit, |(_, exit)| exit), marker.exists())
+        (cluster.request(person, &request).map_or_else(|error| error.exit.code(), |(_, exit)| exit), marker.exists())
     };
     assert!(control_plane);
     assert_eq!(send(CARL, &name, ResetAction::Request), (7, false));
@@ -71,9 +71,10 @@ fn cancelled_reset_stays_cancelled_after_a_power_cut() {
 fn older_node_is_named_with_another_way() {
     let unknown = parse_request(&Frame::Request(br#"{"request": "new"}"#.to_vec()).encode().unwrap()).unwrap_err();
     for (request, other_way) in [(PLAN, "support-bundle"), (RESET_TARGET, "kubeboot.reset=")] {
-        let text = explain_older_node(&request, unknown.clone()).to_report().to_line();
+        let text = explain_older_node(&request, unknown.clone()).report.to_line();
         assert!(text.contains("too old") && text.contains(other_way), "{text}");
-        let other = RequestError { what: "Another error".to_owned(), ..unknown.clone() };
+        let mut other = unknown.clone();
+        other.report.summary = "Another error".to_owned();
         assert_eq!(explain_older_node(&request, other.clone()), other);
     }
 }

@@ -18,10 +18,11 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::sample::{private_key, public_line};
-use protocol::admin::{AbortError, AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest};
 use protocol::enrolment::ServerKeys;
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use protocol::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy};
@@ -264,7 +265,7 @@ impl TestCluster {
     }
 
     /// Sends a person's request and returns the answer with the exit code.
-    fn request(&self, number: u8, request: &AdminRequest) -> Result<(String, u8), RequestError> {
+    fn request(&self, number: u8, request: &AdminRequest) -> Result<(String, u8), CommandError> {
         send_request(&self.admin_client(number), request)
     }
 
@@ -292,7 +293,7 @@ impl TestCluster {
 }
 
 /// Connects, sends a request, and returns the answer with the exit code.
-fn send_request(client: &AdminClient, request: &AdminRequest) -> Result<(String, u8), RequestError> {
+fn send_request(client: &AdminClient, request: &AdminRequest) -> Result<(String, u8), CommandError> {
     let mut answer = Vec::new();
     match client.connect()?.send_request(request, &mut answer) {
         Ok(code) => Ok((String::from_utf8_lossy(&answer).into_owned(), code)),

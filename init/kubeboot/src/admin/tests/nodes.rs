@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use model::cluster_records::{NodeRecord, objects};
-use model::exit::Exit;
 use model::node_removal::{self, RemovalProgress, RemovalStep};
 use model::token::NodeRole;
 
@@ -191,24 +190,24 @@ fn removal_finishes_without_client_after_access_is_revoked() {
 fn forbidden_and_failed_removals_report_reason_and_state() {
     let (cluster, drain) = start_cluster();
     let error = cluster.request(ADA, &build_removal_request("one", None)).unwrap_err();
-    assert_eq!((error.exit, error.state.as_str()), (Exit::Rejected.code(), "Nothing was changed."));
-    assert_eq!(error.why, ["a node can't remove itself"]);
+    assert_eq!((error.exit, error.report.state.as_str()), (Exit::Rejected, "Nothing was changed."));
+    assert_eq!(error.report.reasons, ["a node can't remove itself"]);
     assert!(
-        cluster.request(ADA, &build_removal_request("w-8", None)).unwrap_err().why[0]
+        cluster.request(ADA, &build_removal_request("w-8", None)).unwrap_err().report.reasons[0]
             .contains("has no node with this name")
     );
     assert_eq!(
         cluster.request(BOB, &build_removal_request("w-7", None)).unwrap_err().exit,
-        Exit::Rejected.code(),
+        Exit::Rejected,
         "Bob is not an admin"
     );
     assert_eq!(*drain.completed_steps.lock().unwrap(), []);
     // After a failure halfway, the error lists the completed steps.
     *drain.failing_step.lock().unwrap() = Some(RemovalStep::DeleteNode);
     let error = cluster.request(ADA, &build_removal_request("w-7", None)).unwrap_err();
-    assert_eq!((error.exit, error.what.as_str()), (1, "The node w-7 was not removed"));
-    assert!(error.state.starts_with("So far: no new pods are scheduled on it; "), "{error:?}");
-    assert!(error.fix[0].contains("the removal continues from there"));
+    assert_eq!((error.exit, error.report.summary.as_str()), (Exit::Failure, "The node w-7 was not removed"));
+    assert!(error.report.state.starts_with("So far: no new pods are scheduled on it; "), "{error:?}");
+    assert!(error.report.fix[0].contains("the removal continues from there"));
     cluster.wait_for_log("node remove w-7 without drain: not done");
 }
 
@@ -223,8 +222,11 @@ fn admin_frees_name_of_removed_worker_once() {
         .unwrap();
     let free = AdminRequest::NodeFreeName { name: "w-7".into() };
     assert_eq!(cluster.request_json::<Value>(ADA, &free), json!({"freed": "w-7"}));
-    assert!(cluster.request(ADA, &free).unwrap_err().why[0].contains("no worker was removed that had the name w-7"));
-    assert_eq!(cluster.request(BOB, &free).unwrap_err().exit, Exit::Rejected.code(), "Bob is not an admin");
+    assert!(
+        cluster.request(ADA, &free).unwrap_err().report.reasons[0]
+            .contains("no worker was removed that had the name w-7")
+    );
+    assert_eq!(cluster.request(BOB, &free).unwrap_err().exit, Exit::Rejected, "Bob is not an admin");
     cluster.wait_for_log("node free-name w-7: done");
 }
 
@@ -238,7 +240,10 @@ fn removing_the_admin_during_the_drain_stops_the_removal() {
         let remove = AdminRequest::AdminRemove { key: public_line(BOB, ""), allow_last: false };
         let _: Value = cluster.request_json(ADA, &remove);
         let error = client.join().unwrap().unwrap_err();
-        assert_eq!((error.exit, error.state.as_str()), (7, "So far: no new pods are scheduled on it."));
+        assert_eq!(
+            (error.exit, error.report.state.as_str()),
+            (Exit::Rejected, "So far: no new pods are scheduled on it.")
+        );
     });
     assert_eq!(*drain.completed_steps.lock().unwrap(), [RemovalStep::Cordon]);
 }
@@ -247,7 +252,7 @@ fn removing_the_admin_during_the_drain_stops_the_removal() {
 fn members_come_from_the_agent_socket() {
     let cluster = TestCluster::new();
     let error = cluster.request(ADA, &AdminRequest::Members {}).unwrap_err();
-    assert_eq!(error.exit, Exit::Failure.code(), "no agent runs in this test: {error:?}");
+    assert_eq!(error.exit, Exit::Failure, "no agent runs in this test: {error:?}");
     let view = json!({
         "node": "one", "key-epoch": 3, "records": 0, "silent": null, "members": [{
             "name": "one", "role": "control-plane", "address": "10.0.0.11:7440", "node-key": "0f", "state": "alive",
@@ -264,6 +269,6 @@ fn members_come_from_the_agent_socket() {
     });
     assert_eq!(cluster.request_json::<Value>(ADA, &AdminRequest::Members {}), view);
     agent.join().unwrap();
-    assert_eq!(cluster.request(BOB, &AdminRequest::Members {}).unwrap_err().exit, Exit::Rejected.code());
+    assert_eq!(cluster.request(BOB, &AdminRequest::Members {}).unwrap_err().exit, Exit::Rejected);
     cluster.wait_for_log(": members: done");
 }

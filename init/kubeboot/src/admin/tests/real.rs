@@ -36,7 +36,7 @@ impl RealCluster {
         }
     }
 
-    fn request(&self, plane: usize, number: u8, request: &AdminRequest) -> Result<String, RequestError> {
+    fn request(&self, plane: usize, number: u8, request: &AdminRequest) -> Result<String, CommandError> {
         send_request(&self.admin_client(plane, number), request).map(|(answer, _)| answer)
     }
 
@@ -128,7 +128,7 @@ fn admins_manage_two_control_planes_with_a_real_api_server() {
 fn check_adding_and_removing_admins(cluster: &RealCluster) {
     let add = AdminRequest::AdminAdd { key: public_line(BOB, "bob") };
     let remove = |number, allow_last| AdminRequest::AdminRemove { key: public_line(number, ""), allow_last };
-    assert_eq!(cluster.request(1, BOB, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+    assert_eq!(cluster.request(1, BOB, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     assert_eq!(cluster.request_json::<Value>(0, ADA, &add)["added"], json!(true));
     assert_eq!(cluster.request_json::<Value>(1, ADA, &add)["added"], json!(false), "the other knows it already");
     let lists: [Vec<AdminListEntry>; 2] =
@@ -140,10 +140,10 @@ fn check_adding_and_removing_admins(cluster: &RealCluster) {
     assert_eq!(format!("{:?}", lists[0]), format!("{:?}", lists[1]));
     assert_eq!(cluster.request_json::<Value>(1, ADA, &remove(BOB, false))["left"], json!(1));
     for plane in [0, 1] {
-        assert_eq!(cluster.request(plane, BOB, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+        assert_eq!(cluster.request(plane, BOB, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     }
     let error = cluster.request(0, ADA, &remove(ADA, false)).unwrap_err();
-    assert!(error.exit == 2 && error.why[0].contains("it is the last"), "{error:?}");
+    assert!(error.exit == Exit::BadInput && error.report.reasons[0].contains("it is the last"), "{error:?}");
     assert!([0, 1].iter().all(|plane| cluster.request(*plane, ADA, &AdminRequest::AdminList {}).is_ok()));
     // At two control planes at once, each admin removes the other. One of them must remain.
     for _ in 0..10 {
@@ -168,7 +168,9 @@ fn check_shared_tokens(cluster: &RealCluster) {
     let create =
         AdminRequest::TokenCreate { role: NodeRole::Worker, key: Base64Bytes(vec![9; 32]), ttl: DAY, uses: Some(2) };
     assert!(cluster.request_json::<Value>(0, ADA, &create)["expires"].is_string());
-    assert!(cluster.request(1, ADA, &create).unwrap_err().why[0].contains("a token with this id exists already"));
+    assert!(
+        cluster.request(1, ADA, &create).unwrap_err().report.reasons[0].contains("a token with this id exists already")
+    );
     let listed = |plane| -> Vec<Value> {
         let list: Value = cluster.request_json(plane, ADA, &AdminRequest::TokenList {});
         list["tokens"].as_array().unwrap().clone()
@@ -178,7 +180,7 @@ fn check_shared_tokens(cluster: &RealCluster) {
     let revoke = AdminRequest::TokenRevoke { id };
     let _: Value = cluster.request_json(1, ADA, &revoke);
     assert!(listed(0).iter().all(|row| row["uses-left"] != json!(2)));
-    assert!(cluster.request(0, ADA, &revoke).unwrap_err().why[0].contains("there is no token"));
+    assert!(cluster.request(0, ADA, &revoke).unwrap_err().report.reasons[0].contains("there is no token"));
 }
 
 fn check_control_plane_token(cluster: &RealCluster, identity: &[u8; 32]) {

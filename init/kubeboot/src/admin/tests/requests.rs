@@ -21,7 +21,7 @@ fn build_bob_spec(role: UserRole) -> UserSpec {
 }
 
 /// Creates a user and returns the issued certificate.
-fn create_user(cluster: &TestCluster, user: &UserSpec) -> Result<IssuedCertificate, RequestError> {
+fn create_user(cluster: &TestCluster, user: &UserSpec) -> Result<IssuedCertificate, CommandError> {
     let (der, _) = keys::create_signing_request(&user.certificate_spec()).unwrap();
     let request = AdminRequest::UserCreate { user: user.clone(), certificate_request: Base64Bytes(der) };
     cluster.request(ADA, &request).map(|(text, _)| serde_json::from_str(&text).unwrap())
@@ -58,7 +58,7 @@ fn admin_gets_kubeconfig_without_sending_its_private_key() {
     // Anything else than a certificate request, such as a private key, is rejected before anything is signed.
     for (der, ttl) in [(b"-----BEGIN PRIVATE KEY-----".to_vec(), DAY), (Vec::new(), DAY)] {
         let request = AdminRequest::Kubeconfig { certificate_request: Base64Bytes(der), ttl };
-        assert_eq!(cluster.request(ADA, &request).unwrap_err().exit, 2);
+        assert_eq!(cluster.request(ADA, &request).unwrap_err().exit, Exit::BadInput);
     }
 }
 
@@ -69,8 +69,8 @@ fn fingerprint_is_required_only_for_the_first_connection() {
     let mut client = cluster.admin_client(ADA);
     client.fingerprint = None;
     let error = client.connect().err().unwrap();
-    assert_eq!(error.exit, 2);
-    assert!(error.fix[0].contains("--fingerprint"), "{error:?}");
+    assert_eq!(error.exit, Exit::BadInput);
+    assert!(error.report.fix[0].contains("--fingerprint"), "{error:?}");
     assert!(!cluster.known_clusters_file().exists());
 
     assert_eq!(cluster.request(ADA, &status).unwrap(), ("status --why --output=json\n".to_owned(), 0));
@@ -92,7 +92,10 @@ fn fingerprint_is_required_only_for_the_first_connection() {
 fn admins_are_added_listed_and_removed_permanently() {
     let cluster = TestCluster::new();
     let error = cluster.request(BOB, &AdminRequest::AdminList {}).unwrap_err();
-    assert_eq!((error.exit, error.why[0].as_str()), (7, "this ssh key does not administer the cluster"));
+    assert_eq!(
+        (error.exit, error.report.reasons[0].as_str()),
+        (Exit::Rejected, "this ssh key does not administer the cluster")
+    );
     cluster.add_admin(BOB, "bob@example");
     let entries: Vec<AdminListEntry> = cluster.request_json(BOB, &AdminRequest::AdminList {});
     let listed: Vec<_> = entries.iter().map(|entry| (entry.comment.as_str(), entry.from.as_str())).collect();
@@ -104,18 +107,18 @@ fn admins_are_added_listed_and_removed_permanently() {
     let remove = |key: &str, allow_last| AdminRequest::AdminRemove { key: key.to_owned(), allow_last };
     let removed: Value = cluster.request_json(BOB, &remove(&entries[0].fingerprint, false));
     assert_eq!(removed["left"], json!(1));
-    assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+    assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     // This machine's next boot knows of the removal too, and issues no certificate for Ada.
     let mut settings = cluster.control_plane.this_node.settings.clone();
     admin_cache::drop_removed_admins(&SystemRoot::at(cluster.folder.path().join("root")), &mut settings);
     assert_eq!(settings.admin, [] as [String; 0]);
     // Bob is the last admin now. He can remove himself only with the explicit flag.
     let error = cluster.request(BOB, &remove(&public_line(BOB, ""), false)).unwrap_err();
-    assert!(error.exit == 2 && error.fix[0].contains("--yes-remove-the-last"), "{error:?}");
+    assert!(error.exit == Exit::BadInput && error.report.fix[0].contains("--yes-remove-the-last"), "{error:?}");
     assert!(cluster.request(BOB, &AdminRequest::AdminList {}).is_ok());
     let removed: Value = cluster.request_json(BOB, &remove(&entries[1].fingerprint, true));
     assert_eq!(removed["left"], json!(0));
-    assert_eq!(cluster.request(BOB, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+    assert_eq!(cluster.request(BOB, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     // Root on a control plane can always add an admin.
     let add = AdminRequest::AdminAdd { key: public_line(ADA, "ada") };
     assert_eq!(cluster.request_as_root(&add).unwrap(), 0);
@@ -124,7 +127,7 @@ fn admins_are_added_listed_and_removed_permanently() {
     admin_cache::drop_removed_admins(&SystemRoot::at(cluster.folder.path().join("root")), &mut settings);
     assert_eq!(settings.admin, cluster.control_plane.this_node.settings.admin);
     let error = cluster.request(ADA, &remove("SHA256:nobody", false)).unwrap_err();
-    assert!(error.why[0].contains("no such admin"));
+    assert!(error.report.reasons[0].contains("no such admin"));
     // Somebody who is no admin yet can be removed as well, by the whole key: another control plane's settings may
     // name it.
     let carl = public_line(CARL, "carl");
@@ -136,7 +139,7 @@ fn admins_are_added_listed_and_removed_permanently() {
         Ok(false)
     );
     let error = cluster.request(ADA, &remove(&carl, false)).unwrap_err();
-    assert!(error.why[0].contains("no such admin"), "it is removed already: {error:?}");
+    assert!(error.report.reasons[0].contains("no such admin"), "it is removed already: {error:?}");
 }
 
 /// The kubeconfig must work whichever control plane is lost later. So it also has one that joined and whose API
@@ -152,7 +155,7 @@ fn admin_in_a_state_of_a_newer_kubeboot_changes_nothing_in_the_cluster() {
     object["data"]["state"] = json!("suspended");
     cluster.config_maps.send_request(&ApiRequest::Create(object)).unwrap();
     let error = cluster.request(ADA, &AdminRequest::AdminAdd { key: public_line(BOB, "bob") }).unwrap_err();
-    assert!(error.why[0].contains("written by a newer kubeboot"), "{error:?}");
+    assert!(error.report.reasons[0].contains("written by a newer kubeboot"), "{error:?}");
 }
 
 #[test]
@@ -189,7 +192,7 @@ fn admins_from_settings_are_recorded_once() {
     let _: Value =
         cluster.request_json(BOB, &AdminRequest::AdminRemove { key: first[0].fingerprint.clone(), allow_last: false });
     cluster.control_plane.admin.record_settings_admins(3).unwrap();
-    assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+    assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     // Nor does a process record her again that read the list before her removal.
     let accounts = AccountStore::new(cluster.config_maps.clone());
     let line = AdminKeyLine::parse(&public_line(ADA, "another comment")).unwrap();
@@ -239,7 +242,7 @@ fn user_is_created_bound_and_revoked() {
     let users: Vec<UserListEntry> = cluster.request_json(ADA, &AdminRequest::UserList {});
     assert!(users[0].revoked);
     let error = cluster.request(ADA, &AdminRequest::UserRevoke { name: "eve".into() }).unwrap_err();
-    assert!(error.why[0].contains("there is no user eve"));
+    assert!(error.report.reasons[0].contains("there is no user eve"));
 }
 
 #[test]
@@ -261,11 +264,11 @@ fn reserved_and_invalid_user_names_are_rejected() {
     ] {
         // The client checks the name, and so does the server, for clients without that check.
         let error = create_user(&cluster, &user).unwrap_err();
-        assert_eq!(error.exit, 2, "{user:?}");
+        assert_eq!(error.exit, Exit::BadInput, "{user:?}");
         let (der, _) = keys::create_signing_request(&user.certificate_spec()).unwrap();
         let request = AdminRequest::UserCreate { user, certificate_request: Base64Bytes(der) };
         let result = cluster.request_as_root(&request);
-        assert!(matches!(result, Err(AbortError::Failed(error)) if error.exit == 2));
+        assert!(matches!(result, Err(AbortError::Failed(error)) if error.exit == Exit::BadInput));
     }
     assert!(cluster.cluster_api.0.lock().unwrap().is_empty());
     assert!(create_user(&cluster, &UserSpec { allow_reserved: true, ..node }).is_ok());
@@ -273,7 +276,7 @@ fn reserved_and_invalid_user_names_are_rejected() {
     let (der, _) = keys::create_signing_request(&build_bob_spec(UserRole::View).certificate_spec()).unwrap();
     let eve = UserSpec { name: "eve".into(), ..build_bob_spec(UserRole::View) };
     let request = AdminRequest::UserCreate { user: eve, certificate_request: Base64Bytes(der) };
-    assert!(cluster.request(ADA, &request).unwrap_err().why[0].contains("expected the subject"));
+    assert!(cluster.request(ADA, &request).unwrap_err().report.reasons[0].contains("expected the subject"));
 }
 
 #[test]
@@ -291,8 +294,14 @@ fn token_creation_sends_only_the_public_key() {
     assert!(row["from"].as_str().unwrap().starts_with("SHA256:"), "{row}");
     let id = row["id"].as_str().unwrap().to_owned();
     assert_eq!(cluster.request_json::<Value>(ADA, &AdminRequest::TokenRevoke { id: id.clone() })["revoked"], json!(id));
-    assert!(cluster.request(ADA, &AdminRequest::TokenRevoke { id }).unwrap_err().why[0].contains("there is no token"));
-    assert_eq!(cluster.request(ADA, &AdminRequest::TokenRevoke { id: "../node-one".into() }).unwrap_err().exit, 2);
+    assert!(
+        cluster.request(ADA, &AdminRequest::TokenRevoke { id }).unwrap_err().report.reasons[0]
+            .contains("there is no token")
+    );
+    assert_eq!(
+        cluster.request(ADA, &AdminRequest::TokenRevoke { id: "../node-one".into() }).unwrap_err().exit,
+        Exit::BadInput
+    );
 }
 
 #[test]
@@ -302,7 +311,7 @@ fn logs_come_from_journalctl_and_unit_names_are_validated() {
     let (text, _) = cluster.request(ADA, &logs(Some("kubelet"))).unwrap();
     assert_eq!(text, "--no-pager --quiet --output=short-iso --lines=5 --unit=kubelet\n");
     for unit in ["--file=/etc/kubernetes/pki/ca.key", "a b", "", "*", "a/b", "kubelett"] {
-        assert_eq!(cluster.request(ADA, &logs(Some(unit))).unwrap_err().exit, 2, "{unit}");
+        assert_eq!(cluster.request(ADA, &logs(Some(unit))).unwrap_err().exit, Exit::BadInput, "{unit}");
     }
 }
 
@@ -319,7 +328,7 @@ fn removed_admin_stops_receiving_followed_logs() {
         let remove = AdminRequest::AdminRemove { key: public_line(BOB, ""), allow_last: false };
         let _: Value = cluster.request_json(ADA, &remove);
         let error = client.join().unwrap().unwrap_err();
-        assert_eq!(error.exit, 7);
+        assert_eq!(error.exit, Exit::Rejected);
     });
     cluster.wait_for_log("logs: not done");
 }
@@ -360,12 +369,12 @@ fn without_the_api_status_works_and_nothing_is_issued() {
     assert!(cluster.request(BOB, &build_status_request()).is_ok());
     let (der, _) = keys::create_signing_request(&user::describe_admin_csr()).unwrap();
     let request = AdminRequest::Kubeconfig { certificate_request: Base64Bytes(der), ttl: DAY };
-    assert!(cluster.request(BOB, &request).unwrap_err().why[0].contains("no API server answers"));
+    assert!(cluster.request(BOB, &request).unwrap_err().report.reasons[0].contains("no API server answers"));
     // Somebody who was removed before the API went down stays removed.
     *cluster.config_maps.is_down.lock().unwrap() = false;
     let _: Value =
         cluster.request_json(ADA, &AdminRequest::AdminRemove { key: public_line(BOB, ""), allow_last: false });
-    assert_eq!(cluster.request(BOB, &AdminRequest::AdminList {}).unwrap_err().exit, 7);
+    assert_eq!(cluster.request(BOB, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     *cluster.config_maps.is_down.lock().unwrap() = true;
-    assert_eq!(cluster.request(BOB, &build_status_request()).unwrap_err().exit, 7);
+    assert_eq!(cluster.request(BOB, &build_status_request()).unwrap_err().exit, Exit::Rejected);
 }

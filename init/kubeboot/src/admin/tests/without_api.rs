@@ -24,7 +24,7 @@ fn restart_agent_without_api(cluster: &TestCluster) -> ControlPlaneAdmin {
     )
 }
 
-fn handle_request(service: &ControlPlaneAdmin, number: u8, request: &AdminRequest) -> Result<u8, RequestError> {
+fn handle_request(service: &ControlPlaneAdmin, number: u8, request: &AdminRequest) -> Result<u8, CommandError> {
     match service.handle_request(&build_caller(number), request, clock::unix_seconds(), &mut Vec::new()) {
         Ok(code) => Ok(code),
         Err(AbortError::Failed(error)) => Err(error),
@@ -52,7 +52,7 @@ fn cached_admins_can_only_inspect_the_machine_without_api() {
         [create, kubeconfig, AdminRequest::AdminAdd { key: public_line(CARL, "carl") }, AdminRequest::TokenList {}]
     {
         let error = handle_request(&service, ADA, &request).unwrap_err();
-        assert!(error.exit == 1 && error.why[0].contains("no API server answers"), "{error:?}");
+        assert!(error.exit == Exit::Failure && error.report.reasons[0].contains("no API server answers"), "{error:?}");
     }
 }
 
@@ -64,7 +64,7 @@ fn removed_admin_stays_removed_without_api() {
     let _: Value = cluster.request_json(BOB, &remove(public_line(ADA, "")));
     let service = restart_agent_without_api(&cluster);
     assert_eq!(service.is_admin(&decode_public_key(ADA)), Ok(false), "although the settings name her");
-    assert_eq!(handle_request(&service, ADA, &build_status_request()).unwrap_err().exit, 7);
+    assert_eq!(handle_request(&service, ADA, &build_status_request()).unwrap_err().exit, Exit::Rejected);
     assert_eq!(service.is_admin(&decode_public_key(BOB)), Ok(true));
     // As soon as the API answers, only its records count.
     *cluster.config_maps.is_down.lock().unwrap() = false;

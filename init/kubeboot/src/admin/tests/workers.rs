@@ -104,7 +104,7 @@ impl TestWorker {
         AdminClient { host: self.address.to_string().parse().unwrap(), ..self.cluster.admin_client(number) }
     }
 
-    fn request(&self, number: u8, request: &AdminRequest) -> Result<(String, u8), RequestError> {
+    fn request(&self, number: u8, request: &AdminRequest) -> Result<(String, u8), CommandError> {
         send_request(&self.admin_client(number), request)
     }
 
@@ -137,7 +137,7 @@ fn worker_serves_an_admin_and_proves_its_name() {
     assert!(code == 0 && !bundle.is_empty());
     // This test runs no mesh.
     let members = worker.request(ADA, &AdminRequest::Members {}).unwrap_err();
-    assert!(members.what.contains("members of the mesh"), "{members:?}");
+    assert!(members.report.summary.contains("members of the mesh"), "{members:?}");
     let line = worker.wait_for_log(": status: done");
     assert!(line.contains("SHA256:") && line.contains("127.0.0.1"), "{line}");
     // The client now knows the cluster, although it only talked to a worker. It stored nothing else about it.
@@ -154,8 +154,8 @@ fn worker_serves_an_admin_and_proves_its_name() {
 fn worker_rejects_and_logs_an_unknown_ssh_key() {
     let worker = TestWorker::new();
     let error = worker.request(BOB, &build_status_request()).unwrap_err();
-    assert_eq!(error.exit, 7);
-    assert!(error.why[0].contains("the worker w-1 does not know this ssh key as an admin's"), "{error:?}");
+    assert_eq!(error.exit, Exit::Rejected);
+    assert!(error.report.reasons[0].contains("the worker w-1 does not know this ssh key as an admin's"), "{error:?}");
     let line = worker.wait_for_log("its ssh key does not administer the cluster");
     assert!(line.contains(&protocol::ssh::format_fingerprint(&decode_public_key(BOB))), "{line}");
     assert!(!worker.has_logged("status"));
@@ -172,11 +172,11 @@ fn worker_rejects_an_admin_once_the_mesh_removes_the_key() {
     let mut open = connect_as_admin(&worker.cluster, &worker.address, BOB);
     worker.publish_admins(&[make_admin_object(BOB, false)]);
     open.send(&Frame::Request(build_status_request().to_json()).encode().unwrap()).unwrap();
-    assert_eq!(receive_error(&mut open).exit, 7);
-    assert_eq!(worker.request(BOB, &build_status_request()).unwrap_err().exit, 7);
+    assert_eq!(receive_error(&mut open).exit, Exit::Rejected);
+    assert_eq!(worker.request(BOB, &build_status_request()).unwrap_err().exit, Exit::Rejected);
     // The same record removes an admin that the settings name.
     worker.publish_admins(&[make_admin_object(BOB, true), make_admin_object(ADA, false)]);
-    assert_eq!(worker.request(ADA, &build_status_request()).unwrap_err().exit, 7);
+    assert_eq!(worker.request(ADA, &build_status_request()).unwrap_err().exit, Exit::Rejected);
     assert!(worker.request(BOB, &build_status_request()).is_ok());
 }
 
@@ -185,9 +185,9 @@ fn worker_without_admin_records_rejects_everyone() {
     let worker = TestWorker::new();
     std::fs::remove_dir_all(worker.root.path(paths::MESH_STATE)).unwrap();
     let error = worker.request(ADA, &build_status_request()).unwrap_err();
-    assert_eq!(error.exit, 1);
+    assert_eq!(error.exit, Exit::Failure);
     assert!(
-        error.why[0].contains("w-1 does not know at the moment which ssh keys administer the cluster"),
+        error.report.reasons[0].contains("w-1 does not know at the moment which ssh keys administer the cluster"),
         "{error:?}"
     );
     assert!(worker.wait_for_log("no valid list of admin keys").contains("SHA256:"));
@@ -204,8 +204,11 @@ fn worker_needs_a_valid_statement_to_prove_its_identity() {
     for state in states {
         state();
         let error = worker.request(ADA, &build_status_request()).unwrap_err();
-        assert_eq!(error.exit, 1, "{error:?}");
-        assert!(error.why[0].contains("can't prove at the moment that it belongs to the cluster"), "{error:?}");
+        assert_eq!(error.exit, Exit::Failure, "{error:?}");
+        assert!(
+            error.report.reasons[0].contains("can't prove at the moment that it belongs to the cluster"),
+            "{error:?}"
+        );
     }
     assert!(worker.wait_for_log("it has no valid statement").contains("127.0.0.1"));
     assert!(!worker.has_logged("admitted"));
@@ -234,21 +237,21 @@ fn control_plane_requests_are_rejected_for_a_worker() {
         let expected = format!("ask a control plane: kubeboot --node 10.0.0.11 {command}");
         // The client does not send such a request to a worker, and names a control plane to ask instead.
         let error = worker.request(ADA, request).unwrap_err();
-        assert!(error.exit == 2 && error.fix[0].starts_with(&expected), "{error:?}");
-        assert!(error.fix[1].contains("kubeboot --node 10.0.0.12 "), "{error:?}");
+        assert!(error.exit == Exit::BadInput && error.report.fix[0].starts_with(&expected), "{error:?}");
+        assert!(error.report.fix[1].contains("kubeboot --node 10.0.0.12 "), "{error:?}");
         assert!(!worker.has_logged(&format!("{request}:")), "{request} was sent");
         // A client that does send it gets the same answer from the worker.
         let mut channel = connect_as_admin(&worker.cluster, &worker.address, ADA);
         channel.send(&Frame::Request(request.to_json()).encode().unwrap()).unwrap();
         let answer = receive_error(&mut channel);
-        assert!(answer.exit == 2 && answer.fix[0].starts_with(&expected), "{answer:?}");
-        assert!(answer.why[0].starts_with("w-1 is a worker"), "{answer:?}");
+        assert!(answer.exit == Exit::BadInput && answer.report.fix[0].starts_with(&expected), "{answer:?}");
+        assert!(answer.report.reasons[0].starts_with("w-1 is a worker"), "{answer:?}");
         assert!(worker.wait_for_log(&format!("{request}: not done")).contains("is a worker"));
     }
     // If the worker knows no control plane, the fix contains a placeholder.
     std::fs::remove_file(worker.root.path(paths::API_ENDPOINTS)).unwrap();
     let error = worker.request(ADA, &AdminRequest::TokenList {}).unwrap_err();
-    assert!(error.fix[0].ends_with("kubeboot --node CONTROL-PLANE token list"), "{error:?}");
+    assert!(error.report.fix[0].ends_with("kubeboot --node CONTROL-PLANE token list"), "{error:?}");
     // The control plane still answers such requests from the same client.
     assert!(worker.cluster.request(ADA, &AdminRequest::AdminList {}).is_ok());
 }
@@ -258,7 +261,7 @@ fn man_in_the_middle_of_a_worker_gets_no_signature() {
     let worker = TestWorker::new();
     let host = start_tls_interceptor(worker.address).to_string().parse().unwrap();
     let error = AdminClient { host, ..worker.admin_client(ADA) }.connect().err().unwrap();
-    assert_eq!(error.exit, 7);
+    assert_eq!(error.exit, Exit::Rejected);
     assert!(!worker.cluster.known_clusters_file().exists());
     worker.wait_for_log("somebody intercepts the connection");
     assert!(!worker.has_logged("admitted"));
@@ -308,8 +311,8 @@ fn stolen_worker_statement_proves_nothing() {
         let (address, log) = start_server(Arc::new(ImpostorServer { key, cluster: identity.clone(), claimed_role }));
         let client = AdminClient { host: address.to_string().parse().unwrap(), ..worker.admin_client(ADA) };
         let error = client.connect().err().unwrap();
-        assert_eq!(error.exit, 7);
-        assert!(error.why[0].contains("impersonates the cluster"), "{error:?}");
+        assert_eq!(error.exit, Exit::Rejected);
+        assert!(error.report.reasons[0].contains("impersonates the cluster"), "{error:?}");
         // The client sent a hello and nothing else.
         assert!(!log.lock().unwrap().iter().any(|line| line.contains("SHA256:")), "{log:?}");
     }
@@ -319,7 +322,7 @@ fn stolen_worker_statement_proves_nothing() {
     files::write_atomic(&worker.root.path(paths::NODE_KEY), key.as_bytes(), 0o600).unwrap();
     let (address, log) = start_server(Arc::new(build_server(&worker.root, &worker.cluster)));
     let client = AdminClient { host: address.to_string().parse().unwrap(), ..worker.admin_client(ADA) };
-    assert_eq!(client.connect().err().unwrap().exit, 1);
+    assert_eq!(client.connect().err().unwrap().exit, Exit::Failure);
     wait_for_log_line(&log, "it has no valid statement");
 }
 
@@ -349,11 +352,11 @@ fn worker_rejects_malformed_and_oversized_messages() {
     let worker = TestWorker::new();
     let mut channel = connect_as_admin(&worker.cluster, &worker.address, ADA);
     channel.send(&vec![1; frame::max_length::REQUEST + 1]).unwrap();
-    assert!(receive_error(&mut channel).why[0].contains("at most 16386"));
+    assert!(receive_error(&mut channel).report.reasons[0].contains("at most 16386"));
     let mut client = connect_channel(&worker.address);
     client.send(&[9; 53]).unwrap();
     assert_eq!(receive_rejection(&mut client), Rejection::InvalidRequest);
     let mut channel = connect_as_admin(&worker.cluster, &worker.address, ADA);
     channel.send(&split_answer(b"no request").next().unwrap().encode().unwrap()).unwrap();
-    assert_eq!(receive_error(&mut channel).exit, 2);
+    assert_eq!(receive_error(&mut channel).exit, Exit::BadInput);
 }

@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::kubernetes::addons::inventory::AppliedObjects;
 use model::settings::manifests::{MAX_TEXT_LENGTH, ManifestError, parse_objects};
 use protocol::admin::AdminRequest;
 use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::Value;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, print_result};
 use crate::cli::rollout::ControlPlanes;

@@ -8,15 +8,13 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::console_text::LastMessage;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::kubernetes::addons::view::{AddOnList, AddOnStatus};
 use model::kubernetes::addons::{ADDONS, AddOnDefinition, Switch, find_addon};
 use model::settings::addons::AddressRange;
-use protocol::admin::RequestError;
 use protocol::admin::maintenance::{MaintenanceRequest, SettingsAction};
 use serde_json::Value;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, finish_command, print_result};
 use crate::cli::rollout::ControlPlanes;
@@ -184,8 +182,8 @@ impl SwitchArgs {
                 format!("The add-on {} is not ready", self.addon.name),
                 "see which pod waits, and why: kubectl get pods -A",
             );
-            let error = RequestError::new(Exit::Timeout, &summary, timeout.last_seen, fix);
-            error.with_state("The cluster has the new settings, and keeps trying.").into()
+            let error = CommandError::new(Exit::Timeout, &summary, timeout.last_seen, fix);
+            error.with_state("The cluster has the new settings, and keeps trying.")
         })
     }
 }

@@ -4,12 +4,10 @@ use model::cluster_upgrade::NodeFailure;
 use model::cluster_upgrade::commands::UpgradeCommand;
 use model::cluster_upgrade::config::CONFIG_KEYS;
 use model::cluster_upgrade::view::ClusterUpgradeView;
-use model::exit::Exit;
-use protocol::admin::RequestError;
+use model::exit::{CommandError, Exit};
 use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::json;
 
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::output::{build_error, print_json, print_result};
 use crate::cli::rollout::ControlPlanes;
@@ -155,6 +153,6 @@ fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<E
          --cluster, or go on without the node: kubeboot upgrade override {node} --reason TEXT"
     );
     let error =
-        RequestError::new(Exit::Failure, "The cluster's upgrade has stopped", format!("{node}: {reason}"), &fix);
-    Err(error.with_state("No other node begins. Those that are done keep the new version.").into())
+        CommandError::new(Exit::Failure, "The cluster's upgrade has stopped", format!("{node}: {reason}"), &fix);
+    Err(error.with_state("No other node begins. Those that are done keep the new version."))
 }

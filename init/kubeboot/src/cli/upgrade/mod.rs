@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use model::cluster_upgrade::plan::ClusterPlan;
-use model::console_text::{ErrorReport, LastMessage};
-use model::exit::Exit;
+use model::console_text::LastMessage;
+use model::exit::{CommandError, Exit};
 use model::newer_data::{ReadError, parse_json};
 use model::slots::{HistoryEntry, SlotState};
 use model::upgrade::UpgradeOptions;
@@ -18,12 +18,11 @@ use model::upgrade::source::ReleaseSource;
 use model::upgrade::status::{ReleaseStatus, suggest_fix};
 use model::upgrade::trial::compute_trial_limit;
 use protocol::admin::maintenance::{MaintenanceRequest, UpgradeMessage};
-use protocol::admin::{AbortError, AdminRequest, RequestError};
+use protocol::admin::{AbortError, AdminRequest};
 use serde_json::json;
 
 use crate::admin::client::output::LineSink;
 use crate::admin::sink::AnswerSink;
-use crate::boot::CommandError;
 use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;
 use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
@@ -150,15 +149,9 @@ fn upgrade_machine(args: &Args, target: &Target) -> Result<Exit, CommandError> {
 
 fn explain_outcome(last: &HistoryEntry, status: &ReleaseStatus) -> CommandError {
     let retry = "the machine tries again by itself once it is healthy. To cancel that: kubeboot rollback";
-    CommandError {
-        exit: if last.state == SlotState::Pending { Exit::Timeout } else { Exit::Failure },
-        report: ErrorReport {
-            summary: SUMMARY.to_owned(),
-            reasons: vec![last.reason.clone()],
-            state: format!("It runs {}, and {} is {}.", status.active.version, last.version, last.state),
-            fix: vec![suggest_fix(last.state).unwrap_or(retry).to_owned()],
-        },
-    }
+    let exit = if last.state == SlotState::Pending { Exit::Timeout } else { Exit::Failure };
+    CommandError::new(exit, SUMMARY, &last.reason, suggest_fix(last.state).unwrap_or(retry))
+        .with_state(format!("It runs {}, and {} is {}.", status.active.version, last.version, last.state))
 }
 
 /// What the node has answered so far.
@@ -293,8 +286,7 @@ pub(super) fn follow_history<T>(
     });
     result.map_err(|timeout| {
         let fix = "look at its console, or later at: kubeboot release list";
-        RequestError::new(Exit::Timeout, "The machine has not finished", timeout, fix)
+        CommandError::new(Exit::Timeout, "The machine has not finished", timeout, fix)
             .with_state("It continues by itself.")
-            .into()
     })
 }

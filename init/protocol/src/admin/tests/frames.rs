@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::certificates::DAY;
 use model::codec::DecodeError;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::token::NodeRole;
 use proptest::prelude::*;
 
@@ -12,7 +12,7 @@ use crate::admin::exchange::{AnswerError, ClientEvent, ClientExchange, ClientSte
 use crate::admin::frame::{Frame, max_length};
 use crate::admin::request::{Base64Bytes, MAX_ADMIN_TTL, MAX_DRAIN_TIMEOUT, MAX_TTL};
 use crate::admin::user::{UserRole, UserSpec};
-use crate::admin::{ADMIN_REQUEST_TIMEOUT, AdminRequest, RequestError};
+use crate::admin::{ADMIN_REQUEST_TIMEOUT, AdminRequest};
 
 fn sample_requests() -> Vec<AdminRequest> {
     let user = UserSpec {
@@ -62,7 +62,7 @@ fn requests_read_back_and_unknown_fields_are_rejected() {
         let mut value: serde_json::Value = serde_json::from_slice(&request.to_json()).unwrap();
         value["unknown"] = serde_json::json!(1);
         let extended = Frame::Request(value.to_string().into_bytes()).encode().unwrap();
-        assert_eq!(parse_request(&extended).unwrap_err().exit, Exit::BadInput.code(), "{value}");
+        assert_eq!(parse_request(&extended).unwrap_err().exit, Exit::BadInput, "{value}");
         for length in 0..frame.len() {
             assert!(parse_request(&frame[..length]).is_err(), "{request:?} cut to {length}");
         }
@@ -104,7 +104,12 @@ fn requests_out_of_bounds_are_rejected_with_a_fix() {
     ];
     for request in invalid {
         let error = request.validate().unwrap_err();
-        assert!(error.exit == 2 && !error.fix[0].is_empty() && error.state == "Nothing was changed.", "{request:?}");
+        assert!(
+            error.exit == Exit::BadInput
+                && !error.report.fix[0].is_empty()
+                && error.report.state == "Nothing was changed.",
+            "{request:?}"
+        );
     }
 }
 
@@ -137,7 +142,7 @@ fn client_limits_the_answer_and_reads_nothing_after_its_end() {
     let mut done = start(5);
     assert_eq!(done.handle(&ClientEvent::Message(&Frame::Done(6).encode().unwrap())), ClientStep::Done(6));
     assert_eq!(done.handle(&ClientEvent::Closed), ClientStep::Invalid(AnswerError::ConnectionClosed));
-    let error = RequestError::new(Exit::Failure, "what", "why", "fix");
+    let error = CommandError::new(Exit::Failure, "what", "why", "fix");
     let failed = Frame::Failed(error.clone()).encode().unwrap();
     assert_eq!(start(5).handle(&ClientEvent::Message(&failed)), ClientStep::Failed(error));
     let request = Frame::Request(b"{}".to_vec()).encode().unwrap();
@@ -150,6 +155,15 @@ fn client_limits_the_answer_and_reads_nothing_after_its_end() {
 }
 
 #[test]
+fn error_keeps_its_names_on_the_wire() {
+    let frame = Frame::Failed(CommandError::new(Exit::Rejected, "a", "b", "d").with_state("c"));
+    let bytes = [&[1, 4], br#"{"exit":7,"what":"a","why":["b"],"state":"c","fix":["d"]}"#.as_slice()].concat();
+    assert_eq!((frame.encode().unwrap(), Frame::decode(&bytes).unwrap()), (bytes, frame));
+    let newer = [&[1, 4], br#"{"exit":99,"what":"a","why":[],"state":"","fix":[],"more":{}}"#.as_slice()].concat();
+    assert!(matches!(Frame::decode(&newer), Ok(Frame::Failed(error)) if error.exit == Exit::Failure));
+}
+
+#[test]
 fn frames_are_limited_by_kind() {
     assert!(Frame::Data(vec![0; max_length::DATA_BODY]).encode().is_ok());
     let too_long = Frame::Data(vec![0; max_length::DATA_BODY + 1]).encode();
@@ -159,8 +173,8 @@ fn frames_are_limited_by_kind() {
     assert!(Frame::decode(&[1, 3]).is_err() && Frame::decode(&[1, 3, 0, 0]).is_err());
     // Long texts are truncated, so every error fits in a frame.
     let long_text = "ü".repeat(5000);
-    let error =
-        RequestError { why: vec![long_text.clone(); 20], ..RequestError::new(Exit::Failure, &long_text, "why", "fix") };
+    let mut error = CommandError::new(Exit::Failure, &long_text, "why", "fix");
+    error.report.reasons = vec![long_text; 20];
     let truncated = Frame::decode(&Frame::Failed(error).encode().unwrap_or_default());
     assert!(matches!(truncated, Ok(Frame::Failed(_))), "{truncated:?}");
 }
