@@ -7,8 +7,6 @@
 //! Formats of keys and signatures: RFC 4253 §6.6 and RFC 8709 (Ed25519), RFC 5656 §3.1 (ECDSA), RFC 8332 (RSA),
 //! `PROTOCOL.u2f` (keys on a FIDO token, whose signature covers flags and a counter).
 
-use std::fmt;
-
 use aws_lc_rs::digest;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA512, RsaPublicKeyComponents,
@@ -26,19 +24,19 @@ pub const NAMESPACE: &str = "enrolment-1@kubeboot";
 const USER_PRESENT: u8 = 1;
 
 /// Why an ssh signature is not accepted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SshSignatureError {
-    /// The key can't be decoded.
+    #[error("its public key can't be read")]
     InvalidKey,
-    /// The type of the key is not supported.
+    #[error("its type is not one of {SUPPORTED_KEY_TYPES}")]
     UnsupportedKeyType,
-    /// The RSA key has this many bits, which are too few or too many.
+    #[error("expected an RSA key of 2048 to 8192 bits, found {0}")]
     UnsupportedKeySize(usize),
-    /// The signature can't be decoded, or its type differs from the key's.
+    #[error("it can't be read, or its type differs from its key's")]
     MalformedSignature,
-    /// Nobody touched the FIDO token.
+    #[error("nobody touched the FIDO token")]
     UserNotPresent,
-    /// The signature is not by this key over this message.
+    #[error("it is not by this key, or not for this handshake")]
     VerificationFailed,
 }
 
@@ -49,22 +47,6 @@ impl From<SshKeyError> for SshSignatureError {
             SshKeyError::UnsupportedSize(bits) => SshSignatureError::UnsupportedKeySize(bits),
             SshKeyError::UnsupportedType => SshSignatureError::UnsupportedKeyType,
         }
-    }
-}
-
-impl fmt::Display for SshSignatureError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = match self {
-            SshSignatureError::InvalidKey => "its public key can't be read",
-            SshSignatureError::UnsupportedKeyType => return write!(f, "its type is not one of {SUPPORTED_KEY_TYPES}"),
-            SshSignatureError::UnsupportedKeySize(bits) => {
-                return write!(f, "expected an RSA key of 2048 to 8192 bits, found {bits}");
-            }
-            SshSignatureError::MalformedSignature => "it can't be read, or its type differs from its key's",
-            SshSignatureError::UserNotPresent => "nobody touched the FIDO token",
-            SshSignatureError::VerificationFailed => "it is not by this key, or not for this handshake",
-        };
-        f.write_str(text)
     }
 }
 

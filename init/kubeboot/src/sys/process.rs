@@ -1,6 +1,5 @@
 //! Runs external programs with a timeout and bounded output.
 
-use std::fmt;
 use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -25,36 +24,18 @@ pub struct ProcessOutput {
 }
 
 /// Why a program failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// The program could not be started.
+    #[error("{0} could not be started: {1}")]
     Start(String, io::Error),
     /// The program ended with a status other than success. The text is the end of its output.
+    #[error("{0} ended with {1}: {2}")]
     Status(String, ExitStatus, String),
-    /// The program exceeded its timeout and was killed.
+    #[error("{} did not end within {:.0} s and was killed", .0, .1.as_secs_f64())]
     TimedOut(String, Duration),
-    /// The program ended, but another process that it started still had its output open at the timeout.
+    #[error("{} ended, but a process that it started kept its output open for {:.0} s and still runs", .0, .1.as_secs_f64())]
     OutputHeldOpen(String, Duration),
 }
-
-impl fmt::Display for ProcessError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ProcessError::Start(program, error) => write!(f, "{program} could not be started: {error}"),
-            ProcessError::Status(program, status, output) => write!(f, "{program} ended with {status}: {output}"),
-            ProcessError::TimedOut(program, limit) => {
-                write!(f, "{program} did not end within {:.0} s and was killed", limit.as_secs_f64())
-            }
-            ProcessError::OutputHeldOpen(program, limit) => write!(
-                f,
-                "{program} ended, but a process that it started kept its output open for {:.0} s and still runs",
-                limit.as_secs_f64()
-            ),
-        }
-    }
-}
-
-impl std::error::Error for ProcessError {}
 
 /// Runs a program without standard input and returns its output, whatever its exit status.
 ///

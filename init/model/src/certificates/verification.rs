@@ -20,42 +20,28 @@ use crate::certificates::expiry::{Validity, ValidityState};
 use crate::certificates::profile::{CertificateAuthority, CertificateSpec, ExtendedKeyUsage, San, UID_OID};
 
 /// What is wrong with a certificate or key on disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// One of its files does not exist.
+    #[error("missing")]
     Missing,
-    /// It can't be parsed, for this reason.
+    #[error("unreadable: {0}")]
     Unreadable(String),
-    /// The private key belongs to another certificate.
+    #[error("its key is another certificate's")]
     WrongKey,
-    /// The expected authority did not sign it.
+    #[error("not signed by this cluster's authority")]
     WrongAuthority,
     /// An authority's certificate is expected and this is none, or the other way round.
+    #[error("its basic constraints are wrong")]
     WrongBasicConstraints,
-    /// This part of it differs from what is expected.
+    #[error("its {0} differs from what it should be")]
     Mismatch(String),
-    /// Its validity begins in the future.
+    #[error("not valid yet by this clock")]
     NotYetValid,
-    /// Its validity has ended.
+    #[error("expired")]
     Expired,
     /// It is valid, but past two thirds of its validity.
+    #[error("due for renewal")]
     RenewalDue,
-}
-
-impl fmt::Display for CertificateError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CertificateError::Missing => f.write_str("missing"),
-            CertificateError::Unreadable(reason) => write!(f, "unreadable: {reason}"),
-            CertificateError::WrongKey => f.write_str("its key is another certificate's"),
-            CertificateError::WrongAuthority => f.write_str("not signed by this cluster's authority"),
-            CertificateError::WrongBasicConstraints => f.write_str("its basic constraints are wrong"),
-            CertificateError::Mismatch(what) => write!(f, "its {what} differs from what it should be"),
-            CertificateError::NotYetValid => f.write_str("not valid yet by this clock"),
-            CertificateError::Expired => f.write_str("expired"),
-            CertificateError::RenewalDue => f.write_str("due for renewal"),
-        }
-    }
 }
 
 /// The contents of a certificate, as owned values.

@@ -1,6 +1,5 @@
 //! Interfaces, addresses and routes, and how the node's address is chosen.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use crate::facts::{Fact, Facts, network_config};
@@ -84,42 +83,25 @@ pub struct NodeAddress {
 }
 
 /// Why no node address can be chosen.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeAddressError {
     /// The machine's network is unknown, for this reason.
+    #[error("{0}")]
     NetworkUnknown(String),
     /// There is no default route in the pods' address family.
+    #[error("no default route")]
     NoDefaultRoute,
-    /// The default route's interface has no address that other machines can use.
+    #[error("the default route leads through {0}, which has no usable address")]
     NoAddress(String),
-    /// No interface has the address in `node.ip`.
+    #[error("node.ip is {0}, which no interface has")]
     NotAssigned(IpAddr),
-    /// No interface has an address in the subnet that `node.ip` names.
+    #[error("node.ip is {0}, in which no interface has an address")]
     NoAddressInSubnet(Cidr),
     /// `node.ip` is not in the address family of `cluster.pod-cidr`, or other machines can't reach it.
+    #[error("node.ip is {0}, which other nodes can't use")]
     Unusable(IpAddr),
-    /// The cluster has both IP families, and the node's interface has no usable address of the second one.
+    #[error("the cluster is dual-stack, and {interface} has no {family} address that other nodes can use")]
     NoSecondAddress { interface: String, family: &'static str },
-}
-
-impl fmt::Display for NodeAddressError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            NodeAddressError::NetworkUnknown(reason) => f.write_str(reason),
-            NodeAddressError::NoDefaultRoute => f.write_str("no default route"),
-            NodeAddressError::NoAddress(interface) => {
-                write!(f, "the default route leads through {interface}, which has no usable address")
-            }
-            NodeAddressError::NotAssigned(ip) => write!(f, "node.ip is {ip}, which no interface has"),
-            NodeAddressError::NoAddressInSubnet(subnet) => {
-                write!(f, "node.ip is {subnet}, in which no interface has an address")
-            }
-            NodeAddressError::Unusable(ip) => write!(f, "node.ip is {ip}, which other nodes can't use"),
-            NodeAddressError::NoSecondAddress { interface, family } => {
-                write!(f, "the cluster is dual-stack, and {interface} has no {family} address that other nodes can use")
-            }
-        }
-    }
 }
 
 impl Facts {

@@ -3,8 +3,6 @@
 //! The settings on /var are no more trustworthy than user-data, because anyone who was ever root could write them. So
 //! the same rules apply when a file is read from user-data and when it is written.
 
-use std::fmt;
-
 /// Folders below /etc, and the services that read their files. These services start before kubeboot writes the files,
 /// so kubeboot restarts them, in this order: a module brings its own sysctls.
 pub const SERVICES_BY_FOLDER: [(&str, &str); 4] = [
@@ -134,36 +132,24 @@ const PROGRAM_SYSCTLS: [(&str, &str); 6] = [
 ];
 
 /// Why a file is not written.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileRejection {
     /// The path is not below /etc, or contains `.`, `..`, an empty part or control characters.
+    #[error("files can be written only below /etc")]
     OutsideEtc,
-    /// kubeboot writes this file itself.
+    #[error("kubeboot writes what is there")]
     WrittenByKubeboot,
-    /// The image has a file at this path.
+    #[error("the image has this file, and it is never replaced")]
     PartOfImage,
-    /// The file would configure the network, and has no effect.
+    #[error("the network is set up by network-config")]
     NetworkConfig,
-    /// The system executes or loads files at this path.
+    #[error("the system executes or loads what is there")]
     Executed,
     /// No service reads this path. The given one is read instead.
+    #[error("it is read as {0}")]
     ReadElsewhere(&'static str),
-    /// A sysctl in the file names a program, or may name one.
+    #[error("the kernel setting {0} can run a program")]
     RunsProgram(String),
-}
-
-impl fmt::Display for FileRejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FileRejection::OutsideEtc => f.write_str("files can be written only below /etc"),
-            FileRejection::WrittenByKubeboot => f.write_str("kubeboot writes what is there"),
-            FileRejection::PartOfImage => f.write_str("the image has this file, and it is never replaced"),
-            FileRejection::NetworkConfig => f.write_str("the network is set up by network-config"),
-            FileRejection::Executed => f.write_str("the system executes or loads what is there"),
-            FileRejection::ReadElsewhere(place) => write!(f, "it is read as {place}"),
-            FileRejection::RunsProgram(setting) => write!(f, "the kernel setting {setting} can run a program"),
-        }
-    }
 }
 
 /// Returns why a file with this absolute path is not written, or none if it is.

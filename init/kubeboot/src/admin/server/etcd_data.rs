@@ -52,7 +52,7 @@ pub(super) fn restore_snapshot(
     let urls = [vec![etcd::format_client_url(address)], etcd::list_other_client_urls(root, address)].concat();
     // Neither a certificate that can't be read nor an election is a lost quorum.
     etcd::EtcdClient::new(root, &urls[0])?;
-    let find_quorum = || etcd::connect_to_healthy_member(root, &urls).map_err(|error| error.to_string());
+    let find_quorum = || etcd::connect_to_healthy_member(root, &urls);
     if let Ok((_, members)) =
         run_with_keepalives(sink, || wait::wait_until("a quorum", QUORUM_TIMEOUT, Duration::from_secs(2), find_quorum))
         && !(discard_newer_data && members.len() == 1)

@@ -60,9 +60,7 @@ fn start_unit(root: &SystemRoot) -> Result<(), HostError> {
     let program = format!("{}/bin/kubeboot", paths::RELEASE_MOUNT);
     let arguments = [&UNIT_OPTIONS[..], &[&program, "reconfigure"]].concat();
     let start = || match revision::read_request(root).filter(|request| request.activity.is_none()) {
-        Some(_) => {
-            process::run_program("systemd-run", &arguments, START_TIMEOUT).map(drop).map_err(|it| it.to_string())
-        }
+        Some(_) => process::run_program("systemd-run", &arguments, START_TIMEOUT).map(drop).map_err(HostError::from),
         None => Ok(()),
     };
     Ok(wait::wait_until("kubeboot-reconfigure to start", START_TIMEOUT, Duration::from_millis(500), start)?)
