@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::kubernetes::kubelet::is_same_taint;
+use crate::lenient::Lenient;
 use crate::newer_data::ReadError;
 use crate::release::manifest::Digest;
 use crate::revision::Values;
@@ -89,13 +90,24 @@ impl Overlay {
     /// Reads the logins of a Secret of the type `kubernetes.io/dockerconfigjson`. Returns none if it has none, or an
     /// entry of another form.
     pub fn parse_logins(secret: &Value) -> Option<BTreeMap<String, String>> {
-        let decode = |text: &Value| String::from_utf8(STANDARD.decode(text.as_str()?).ok()?).ok();
-        let config: Value = decode(&secret["data"][".dockerconfigjson"])?.parse().ok()?;
-        let read_login = |(registry, entry): (&String, &Value)| {
-            let joined = || Some(format!("{}:{}", entry["username"].as_str()?, entry["password"].as_str()?));
-            let login = decode(&entry["auth"]).filter(|login| !login.is_empty()).or_else(joined)?;
-            syntax::is_registry_login(registry, &login).then(|| (registry.clone(), login))
+        #[derive(Deserialize)]
+        struct DockerConfig {
+            auths: BTreeMap<String, Login>,
+        }
+        #[derive(Deserialize)]
+        struct Login {
+            auth: Lenient<String>,
+            username: Lenient<Option<String>>,
+            password: Lenient<Option<String>>,
+        }
+        let decode = |text: &str| String::from_utf8(STANDARD.decode(text).ok()?).ok();
+        let DockerConfig { auths } =
+            serde_json::from_str(&decode(secret["data"][".dockerconfigjson"].as_str()?)?).ok()?;
+        let read_login = |(registry, Login { auth, username, password }): (String, Login)| {
+            let joined = || Some(format!("{}:{}", username.0?, password.0?));
+            let login = decode(&auth.0).filter(|login| !login.is_empty()).or_else(joined)?;
+            syntax::is_registry_login(&registry, &login).then_some((registry, login))
         };
-        config["auths"].as_object().filter(|auths| !auths.is_empty())?.iter().map(read_login).collect()
+        (!auths.is_empty()).then_some(auths)?.into_iter().map(read_login).collect()
     }
 }
