@@ -39,9 +39,9 @@ impl SnapshotStream {
     /// Asks this machine's member, which needs no quorum. `timeout` limits the whole transfer.
     pub fn open(root: &SystemRoot, node: &NodeIdentity, timeout: Duration) -> Result<Self, HostError> {
         let address = select_loopback_address(node.address);
-        check_port((address, CLIENT_PORT).into()).map_err(HostError::unexpected).context("etcd does not run")?;
+        check_port((address, CLIENT_PORT).into()).context("etcd does not run")?;
         let client = EtcdClient::new(root, &format_client_url(address))?;
-        let request = || client.api.post_for_stream("/v3/maintenance/snapshot", timeout).map_err(|it| it.to_string());
+        let request = || client.api.post_for_stream("/v3/maintenance/snapshot", timeout).map_err(HostError::from);
         let response = wait::wait_until("etcd to answer", START_TIMEOUT, Duration::from_secs(1), request)?;
         Self::from_lines(Box::new(BufReader::new(response))).context("read etcd's snapshot")
     }

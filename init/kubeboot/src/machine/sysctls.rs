@@ -62,13 +62,11 @@ pub fn apply_sysctls(root: &SystemRoot, wanted: &BTreeMap<String, String>) -> Ve
 }
 
 /// Compares a value with what the kernel reports.
-pub fn check_sysctl(root: &SystemRoot, name: &str, value: &str) -> Result<String, String> {
-    match std::fs::read_to_string(locate_sysctl(root, name)) {
-        Ok(actual) if read_values(root, ACCEPTED_VALUES).get(&format!("{name}={value}")) == Some(&actual) => {
-            Ok(value.to_owned())
-        }
-        Ok(actual) => Err(format!("the kernel has {}, not {value}", actual.trim())),
-        Err(error) => Err(format!("the kernel has no such setting: {error}")),
+pub fn check_sysctl(root: &SystemRoot, name: &str, value: &str) -> Result<String, HostError> {
+    let actual = std::fs::read_to_string(locate_sysctl(root, name)).context("the kernel has no such setting")?;
+    match read_values(root, ACCEPTED_VALUES).get(&format!("{name}={value}")) == Some(&actual) {
+        true => Ok(value.to_owned()),
+        false => Err(HostError::unexpected(format!("the kernel has {}, not {value}", actual.trim()))),
     }
 }
 
@@ -88,7 +86,7 @@ mod tests {
         }
         let errors = apply_sysctls(&root, &[("vm.absent".to_owned(), "1".to_owned())].into());
         assert!(errors.len() == 1 && errors[0].starts_with("vm.absent can't be set"), "{errors:?}");
-        assert_eq!(check_sysctl(&root, "vm.swappiness", "20"), Err("the kernel has 60, not 20".to_owned()));
+        assert_eq!(check_sysctl(&root, "vm.swappiness", "20"), Err(HostError::unexpected("the kernel has 60, not 20")));
         assert!(check_sysctl(&root, "vm.absent", "1").is_err());
     }
 }

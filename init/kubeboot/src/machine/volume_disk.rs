@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use model::disk::volumes::{CONTAINER_LABEL, DiskContents, LABEL, judge_disk};
+use model::health::Outcome;
 use model::kubernetes::addons::storage::{DISK_FOLDER, FOLDER};
 use model::paths;
 
@@ -101,11 +102,9 @@ fn prepare_file_system(root: &SystemRoot, disk: &str, label: &str) -> Result<(),
 }
 
 /// Returns none if the settings name no disk.
-pub fn check_disk(root: &SystemRoot, disk: Option<&str>) -> Option<Result<String, String>> {
-    let problem = || {
-        String::from_utf8_lossy(&files::read_optional(&root.path(PROBLEM_FILE)).ok().flatten().unwrap_or_default())
-            .into_owned()
-    };
+pub fn check_disk(root: &SystemRoot, disk: Option<&str>) -> Option<Outcome> {
+    let problem = || files::read_optional(&root.path(PROBLEM_FILE)).ok().flatten().unwrap_or_default();
+    let problem = || String::from_utf8_lossy(&problem()).into_owned().into();
     let is_mounted = mounts::is_mount_point(&root.path(DISK_FOLDER));
     disk.map(|disk| if is_mounted { Ok(format!("{disk} has the volumes")) } else { Err(problem()) })
 }

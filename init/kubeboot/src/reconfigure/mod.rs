@@ -195,7 +195,7 @@ impl<'a> Change<'a> {
             lock_maintenance(self.root)
         };
         Ok(wait::wait_until("the node's turn", TURN_TIMEOUT, Duration::from_secs(2), || {
-            take_turn().map_err(|error| error.to_string()).inspect_err(|it| self.announce(&format!("waiting: {it}")))
+            take_turn().inspect_err(|it| self.announce(&format!("waiting: {it}")))
         })?)
     }
 

@@ -4,6 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
+use model::health::Outcome;
 use model::lenient::Lenient;
 use model::plan::record::NodeIdentity;
 use model::registry::{RegistryEndpoint, TokenChallenge, parse_retry_after};
@@ -102,17 +103,17 @@ impl WebClient {
 }
 
 /// Asks a registry for the root of its API, as a pull would. The inner error says that it does not accept its login.
-pub fn ping_registry(root: &SystemRoot, settings: &Settings, url: &str) -> Result<Result<(), String>, HostError> {
+pub fn ping_registry(root: &SystemRoot, settings: &Settings, url: &str) -> Result<Outcome, HostError> {
     let (endpoint, timeout) = (RegistryEndpoint::with_login(url, &settings.registry), Duration::from_secs(5));
     // A project has no root of its own.
     let api_root = endpoint.api_root.split_inclusive("/v2/").next().unwrap_or_default().trim_end_matches('/');
     let url = Url::parse(&format!("{api_root}/")).map_err(HostError::unexpected)?;
     let mut client = WebClient::new(root, settings, timeout)?;
     client.login = endpoint.authorization.map(|basic| RegistryLogin { basic: Some(basic), bearer: None });
-    let refused = || Ok(Err("it does not accept the login".to_owned()));
+    let refused = || Ok(Err("it does not accept the login".into()));
     match client.send_request(&url, Instant::now() + timeout, |request| request).map(|response| response.status()) {
         Ok(StatusCode::UNAUTHORIZED) if client.login.is_some() => refused(),
-        Ok(StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Ok(Ok(())),
+        Ok(StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Ok(Ok("it answers".to_owned())),
         Ok(status) => Err(HostError::unexpected(format!("expected a registry, found status {status}"))),
         // Only the request for a token fails with this kind.
         Err(error) if error.kind() == ErrorKind::InvalidInput && client.login.is_some() => refused(),

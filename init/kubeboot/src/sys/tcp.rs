@@ -9,6 +9,7 @@ use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use nix::{getsockopt_impl, libc, sockopt_impl};
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::sys::error::{Context, HostError};
 use crate::sys::linux_only;
 
 /// Time limit of [`check_port`].
@@ -95,11 +96,10 @@ pub fn open_listener(port: u16) -> io::Result<TcpListener> {
 }
 
 /// Opens a TCP connection and closes it.
-pub fn check_port(address: SocketAddr) -> Result<String, String> {
-    match std::net::TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-        Ok(_) => Ok(format!("{address} answers")),
-        Err(error) => Err(format!("{address}: {error}")),
-    }
+pub fn check_port(address: SocketAddr) -> Result<String, HostError> {
+    std::net::TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
+        .map(|_| format!("{address} answers"))
+        .context(address)
 }
 
 /// Returns whether an interface of this machine has the address.

@@ -40,7 +40,7 @@ fn check_cluster(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostErro
     let mut others = etcd::read_api_servers(root).into_iter().filter(|server| server.ip() != own);
     if this_node.is_control_plane() {
         let check_member = |server: SocketAddr| check_port((server.ip(), model::etcd::PEER_PORT).into()).map(drop);
-        return others.try_for_each(check_member).map_err(HostError::unexpected).context("another member of etcd");
+        return others.try_for_each(check_member).context("another member of etcd");
     }
     // /etc/kubernetes is mounted by the release.
     let authority = std::fs::read(root.path(paths::KUBERNETES_STATE).join("pki/ca.crt")).context(paths::CLUSTER_CA)?;

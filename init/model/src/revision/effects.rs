@@ -6,8 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
+use crate::api_objects::api_types;
+use crate::health::Outcome;
 use crate::kubernetes::static_pods::POD_NAMES;
 use crate::kubernetes::{RenderContext, RenderedFile, render_agent_files, render_boot_files};
+use crate::lenient::Lenient;
 use crate::paths;
 use crate::settings::Settings;
 use crate::settings::addons::Selection;
@@ -145,13 +148,17 @@ pub fn build_token_review(issuer: &Value) -> Value {
 }
 
 /// The texts are those of `plugin/pkg/authenticator/token/oidc` in k8s.io/apiserver, and of go-oidc.
-pub fn judge_token_review(answer: &Value) -> Result<String, String> {
-    match answer["status"]["error"].as_str().unwrap_or_default() {
+pub fn judge_token_review(answer: &Value) -> Outcome {
+    api_types! {
+        struct TokenReview { status: TokenReviewStatus }
+        struct TokenReviewStatus { error: String }
+    }
+    match Lenient::<TokenReview>::read(answer).status.error.as_str() {
         error if error.contains("authenticator not initialized") => {
             Err("the API server can't read the issuer's discovery document. See its URL and certificateAuthority"
-                .to_owned())
+                .into())
         }
-        error if error.contains("fetching keys") || !error.contains("oidc:") => Err(error.to_owned()),
+        error if error.contains("fetching keys") || !error.contains("oidc:") => Err(error.into()),
         _ => Ok("the API server has the issuer's keys".to_owned()),
     }
 }

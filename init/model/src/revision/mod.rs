@@ -20,7 +20,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::api_objects::{ObjectMeta, api_types};
 use crate::kubernetes::addons::build_control_plane_labels;
+use crate::lenient::Lenient;
 use crate::release::manifest::Digest;
 use crate::settings::addons::SELECTION_KEYS;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Scope, SettingKey};
@@ -61,7 +63,9 @@ fn hash_json(value: &Value) -> Digest {
 
 /// Returns a version that only other data changes. Every node reads it, so the Secret's random UID salts it.
 pub fn derive_secret_version(secret: &Value) -> String {
-    hash_json(&json!([secret["metadata"]["uid"], secret["data"]])).abbreviate()
+    api_types! { struct Secret { metadata: ObjectMeta, data: Value } }
+    let Secret { metadata, data } = Lenient::read(secret);
+    hash_json(&json!([metadata.uid, data])).abbreviate()
 }
 
 impl Part {

@@ -30,16 +30,13 @@ use crate::sys::{files, http, process};
 const KUBELET_PORT: u16 = 10250;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn build_result(check: String, result: Result<Result<String, impl ToString>, HostError>) -> HealthCheckResult {
-    match result {
-        Ok(outcome) => HealthCheckResult::new(check, outcome),
-        Err(error) => HealthCheckResult::new(check, Err(error)),
-    }
+fn build_result(check: String, result: Result<Outcome, HostError>) -> HealthCheckResult {
+    HealthCheckResult::new(check, result.unwrap_or_else(|error| Err(error.to_string().into())))
 }
 
 /// Checks mirrors, proxies and logins. containerd passes over a dead mirror, and no health check pulls an image.
 pub fn check_servers(root: &SystemRoot, settings: &Settings) -> Vec<HealthCheckResult> {
-    let ping = |url: &str| ping_registry(root, settings, url).map(|login| login.map(|()| "it answers".to_owned()));
+    let ping = |url: &str| ping_registry(root, settings, url);
     let name = |kind: &str, url: &str| format!("{kind} {}", mask_url_credentials(url));
     let proxies = [&settings.egress.http_proxy, &settings.egress.https_proxy].into_iter().flatten();
     let proxies = proxies.map(|url| build_result(name("proxy", url), check_proxy(url)));
