@@ -110,18 +110,20 @@ pub(crate) fn create_client_with_cluster_fields(
     server: &str,
     cluster_fields: &str,
 ) -> ApiClient {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), format_kubeconfig(authority, server, cluster_fields)).unwrap();
+    ApiClient::from_kubeconfig(file.path()).unwrap()
+}
+
+pub(crate) fn format_kubeconfig(authority: &FakeAuthority, server: &str, cluster_fields: &str) -> String {
     let (certificate, key) = issue_certificate(authority);
-    let folder = tempfile::tempdir().unwrap();
     let encode = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
-    let path = folder.path().join("admin.conf");
-    let config = format!(
+    format!(
         "apiVersion: v1\nkind: Config\nclusters:\n- name: c\n  cluster:\n    server: {server}\n{cluster_fields}    \
          certificate-authority-data: {}\nusers:\n- name: u\n  user:\n    client-certificate-data: {}\n    \
          client-key-data: {}\n",
         encode(&authority.pem),
         encode(&certificate.pem()),
         encode(&key.serialize_pem()),
-    );
-    std::fs::write(&path, config).unwrap();
-    ApiClient::from_kubeconfig(&path).unwrap()
+    )
 }

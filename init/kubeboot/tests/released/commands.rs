@@ -10,7 +10,7 @@ use model::hex::encode_hex;
 use model::token::compute_fingerprint;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::sample::{private_key, public_line};
-use protocol::admin::{exchange, user};
+use protocol::admin::{AdminRequest, exchange, user};
 use protocol::enrolment::sample::world::{NOW, World, key};
 use protocol::enrolment::server::{ServerEvent, ServerHandshake};
 use rustls::{ServerConnection, StreamOwned};
@@ -48,11 +48,23 @@ pub fn commands_send_and_print_the_same(sample: &Path) {
     }
 }
 
+/// These are the requests that no command of `commands.json` has sent.
+pub fn requests_of_an_old_client_are_understood(sample: &Path) {
+    for old in list(&read_json(sample)) {
+        let request = AdminRequest::from_json(old.to_string().as_bytes()).unwrap();
+        assert_eq!(json!(request), *old);
+    }
+}
+
 fn run_command(old: &Value, folder: &Path) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kubeboot"));
-    command.args(list(&old["arguments"]).iter().map(text)).current_dir(folder).env_clear().env("HOME", folder);
+    for (name, contents) in old["files"].as_object().into_iter().flatten() {
+        std::fs::write(folder.join(name), text(contents)).unwrap();
+    }
     let (frames, listener) = (old["frames"].as_array().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = listener.local_addr().unwrap();
+    let arguments = list(&old["arguments"]).iter().map(|it| text(it).replace("$NODE", &address.to_string()));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kubeboot"));
+    command.args(arguments).current_dir(folder).env_clear().env("HOME", folder);
     if !frames.is_empty() {
         command.env("KUBEBOOT_NODE", address.to_string()).env("KUBEBOOT_IDENTITY", "id");
         command.env("KUBEBOOT_FINGERPRINT", encode_hex(&compute_fingerprint(&key(8).public_key())));
@@ -111,7 +123,8 @@ fn replay_frames(listener: &TcpListener, frames: &[Value]) {
         let mut node = OldNode::accept_admin(listener);
         let mut first = node.receive();
         // A command must work although the old node ends the connection of a request that it does not know.
-        if String::from_utf8_lossy(&first).contains("drain-warnings") {
+        let asks_for_warnings = |request: &str| request.contains("drain-warnings");
+        if asks_for_warnings(&String::from_utf8_lossy(&first)) && !asks_for_warnings(text(&connection[0]["text"])) {
             drop(node);
             node = OldNode::accept_admin(listener);
             first = node.receive();

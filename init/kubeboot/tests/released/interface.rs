@@ -11,7 +11,7 @@ use model::settings::pinned::flatten_settings;
 use model::settings::{Role, keys, validate_inputs};
 use model::sources::{RawSources, parse_sources};
 use model::upgrade::swap::{API_CLIENT_UNITS, SwapStep, plan_swap};
-use model::{facts, kubernetes, paths, plan, ports, preflight, timeline};
+use model::{disk, facts, kubernetes, paths, plan, ports, preflight, timeline};
 use serde_json::{Value, json};
 
 use crate::{assert_keeps, list, read_json, read_text, text, unpack, wire};
@@ -50,7 +50,8 @@ pub fn settings_mean_the_same(sample: &Path) {
     for old in list(&read_json(sample)) {
         let key = keys::find_key(text(&old["key"])).unwrap_or_else(|| panic!("{old} is gone"));
         let Some(line) = old["command-line"].as_str() else { continue };
-        let sources = RawSources { command_line: line.as_bytes().to_vec().into(), ..RawSources::default() };
+        let manual = old["file"].as_str().map(|toml| toml.as_bytes().to_vec().into());
+        let sources = RawSources { command_line: line.as_bytes().to_vec().into(), manual, ..RawSources::default() };
         let Ok(validated) = validate_inputs(parse_sources(&sources)) else { panic!("{line} is rejected") };
         assert_eq!(json!(flatten_settings(&validated.settings).get(key.name)), old["value"], "{line}");
         assert_eq!(validated.token.is_some(), key.name == keys::TOKEN_KEY);
@@ -67,6 +68,14 @@ pub fn ports_exit_codes_and_labels_are_the_same(sample: &Path) {
             "mesh-streams": ports::MESH_STREAMS,
             "discovery": ports::DISCOVERY,
             "distribution": ports::DISTRIBUTION,
+            "metrics": ports::METRICS,
+        },
+        "disk-labels": {
+            "esp": disk::ESP_LABEL,
+            "next-image": disk::EMPTY_LABEL,
+            "var": disk::VAR_LABEL,
+            "volumes": disk::volumes::LABEL,
+            "containers": disk::volumes::CONTAINER_LABEL,
         },
         "exit-codes": Exit::ALL.iter().map(|exit| (format!("{exit:?}"), exit.code())).collect::<Value>(),
     });

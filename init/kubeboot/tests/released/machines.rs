@@ -1,10 +1,11 @@
-//! What a release has left on machines, in the cluster and with its admins.
+//! What a release has left on machines and with its admins.
 
 use std::path::Path;
 
+use kubeboot::boot::{self, AddressWait, BootReporter};
 use kubeboot::etcd::{self, backup, snapshots};
 use kubeboot::mesh::disk;
-use kubeboot::node::{self, ThisNode, admin_cache, joined_node_files, mesh_key, node_files};
+use kubeboot::node::{self, ThisNode, admin_cache, joined_node_files, mesh_key, node_files, revision};
 use kubeboot::release::release_store::ReleaseStore;
 use kubeboot::release::slot_table;
 use kubeboot::renewal;
@@ -12,9 +13,6 @@ use kubeboot::sys::root::SystemRoot;
 use kubeboot::upgrade::supervisor_channel;
 use model::certificates::verification::parse_certificate;
 use model::certificates::{DAY, UnixSeconds};
-use model::cluster_upgrade::controller::advance_rollout;
-use model::cluster_upgrade::object::{UpgradeObject, read_lease_number};
-use model::cluster_upgrade::report::{ClusterNode, REPORT_ANNOTATION, StepProgress};
 use model::hex::decode_hex;
 use model::paths;
 use model::plan::joined_node_spec::{RenewalScope, plan_joined_node};
@@ -24,12 +22,11 @@ use model::token::compute_fingerprint;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::sample::public_line;
 use protocol::balancer::BalancerView;
-use protocol::mesh::key_rotation::KeyRotation;
 use protocol::mesh::{Record, disk_format};
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use crate::{assert_keeps, read, read_json, read_text, text, unpack};
+use crate::{assert_keeps, read, read_json, read_text, unpack};
 
 /// The day after the samples' certificates were issued.
 pub const NOW: UnixSeconds = 1_800_000_000 + DAY;
@@ -53,7 +50,7 @@ fn check_node(root: &SystemRoot, name: &str) -> ThisNode {
     let key = mesh_key::read_mesh_key(root).unwrap();
     assert_eq!(disk_format::encode_key(&key)[..], read(&root.path(paths::MESH_KEY)));
     for (path, new) in [
-        (paths::PINNED_SETTINGS, json!(this_node.pinned)),
+        (paths::PINNED_SETTINGS, this_node.pinned.to_json().parse().unwrap()),
         (paths::NODE_IDENTITY, json!(this_node.node)),
         (paths::CLUSTER_RECORD, json!(this_node.cluster)),
         (paths::EFFECTIVE_SETTINGS, json!(this_node.settings)),
@@ -61,7 +58,29 @@ fn check_node(root: &SystemRoot, name: &str) -> ThisNode {
     ] {
         assert_keeps(&new, &read_json(&root.path(path)), &[], path);
     }
+    check_revision(root, &this_node);
     this_node
+}
+
+/// Checks that a boot arrives at the settings that were in effect, with the cluster's revision if the node has one.
+fn check_revision(root: &SystemRoot, this_node: &ThisNode) {
+    let config = boot::load_effective_config(root, &mut BootReporter::silent("boot"), AddressWait::None).unwrap();
+    // A boot takes the revision that is on trial.
+    let request = revision::read_request(root);
+    let record = revision::read_record(root).unwrap();
+    assert_eq!(record.overlay.digest, this_node.settings.revision);
+    match &request {
+        Some(request) => assert_eq!(config.settings.revision, request.overlay.digest),
+        None => assert_eq!(config.settings, this_node.settings),
+    }
+    let records = [
+        (paths::REVISION, json!(record)),
+        (paths::REVISION_REQUEST, json!(request)),
+        (paths::OWN_SETTINGS, json!(config.own_settings)),
+    ];
+    for (path, new) in records.into_iter().filter(|(path, _)| root.path(path).exists()) {
+        assert_keeps(&new, &read_json(&root.path(path)), &[], path);
+    }
 }
 
 pub fn founder_boots_without_a_change(sample: &Path) {
@@ -137,7 +156,8 @@ pub fn admins_and_mesh_records_are_known(sample: &Path) {
 pub fn restored_etcd_data_is_installed(sample: &Path) {
     let (_folder, root) = unpack(sample);
     let names: Vec<_> = snapshots::list_snapshots(&root).into_iter().map(|snapshot| snapshot.name).collect();
-    assert_eq!(names, ["manual-1", "upgrade-2", "finish-3"]);
+    assert_eq!(names[..3], ["manual-1", "upgrade-2", "finish-3"]);
+    assert_eq!(names.len(), std::fs::read_dir(root.path(paths::ETCD_SNAPSHOTS)).unwrap().count());
     let read_data =
         || [paths::ETCD_DATABASE, "/var/lib/kubeboot/replaced-etcd/snap/db"].map(|path| read_text(&root.path(path)));
     assert!(read_data() == ["current", "replaced"] && root.path(paths::RESTORE_MARKER).exists());
@@ -170,6 +190,10 @@ pub fn backup_has_all_that_a_new_founder_needs(sample: &Path) {
     let file = read(sample);
     let unpacked = backup::unpack_backup(flate2::read::GzDecoder::new(&file[..]), &snapshot).unwrap();
     unpacked.write_keys(&root).unwrap();
+    let (_folder, archive) = unpack(sample);
+    if archive.path("versions.json").exists() {
+        assert_keeps(&json!(unpacked.versions), &read_json(&archive.path("versions.json")), &[], "versions.json");
+    }
     // etcd ends a snapshot with its SHA-256, which etcdutl checks.
     let snapshot = read(&snapshot);
     let (database, checksum) = snapshot.split_last_chunk::<32>().unwrap();
@@ -190,29 +214,4 @@ pub fn known_cluster_is_found_by_its_host(sample: &Path) {
     let mut known = kubeboot::admin::client::known_clusters::load_clusters(sample).unwrap();
     let is_new = known.insert("192.0.2.10:7440", &cluster.id, compute_fingerprint(&cluster.identity_public_key()));
     assert!(!is_new && known.text().lines().last() == read_text(sample).lines().last());
-}
-
-pub fn parse_embedded(json: &Value) -> Value {
-    text(json).parse().unwrap()
-}
-
-pub fn rollout_goes_on_and_loses_nothing(sample: &Path) {
-    let old = read_json(sample);
-    let (mut object, node) = (
-        UpgradeObject::from_config_map(&old["upgrade"]).unwrap(),
-        ClusterNode::from_node(&serde_json::from_value(old["node"].clone()).unwrap()),
-    );
-    let config = object.parse_config().unwrap();
-    assert_eq!((config.max_unavailable, config.finish_after, config.options.hold), (2, Some(2 * DAY), 30));
-    let lease = read_lease_number(&old["upgrade"], "cp-1").unwrap();
-    assert_eq!(node.find_progress(lease), Some(&StepProgress::Working("preparing".to_owned())));
-    let report = parse_embedded(&old["node"]["metadata"]["annotations"][REPORT_ANNOTATION]);
-    assert_keeps(&json!(node.report), &report, &[], "the report");
-    advance_rollout(&mut object, &[node], NOW);
-    let [new_state, old_state] =
-        [&object.to_config_map(), &old["upgrade"]].map(|it| parse_embedded(&it["data"]["state"]));
-    assert_keeps(&new_state, &old_state, &[], "the state");
-    let rotation = KeyRotation::from_config_map(&old["mesh-key"]).unwrap();
-    assert_eq!((rotation.epoch, rotation.handled_removals.len()), (2, 1));
-    assert_keeps(&rotation.to_config_map(), &old["mesh-key"], &[], "mesh-key");
 }

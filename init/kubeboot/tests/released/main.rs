@@ -2,11 +2,14 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with files, sockets and processes")]
 
+mod cluster;
 mod commands;
+mod disks;
 mod interface;
 mod machines;
 mod newer_data;
 mod releases;
+mod verdicts;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -21,15 +24,18 @@ use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
 /// Each release's folder, and the SHA-256 of its `SHA256SUMS`. Rows are added, and never changed.
-const RELEASES: [(&str, &str); 1] = [("0dd3f56", "2da2aa3e1c0f62307d0288a289101d41711d9c395817fef79dc6c10aadef318f")];
+const RELEASES: [(&str, &str); 2] = [
+    ("0dd3f56", "2da2aa3e1c0f62307d0288a289101d41711d9c395817fef79dc6c10aadef318f"),
+    ("843c16f0", "8995b5284bffcfb1c2db8c22ef447ec6f703854d6960ac992ae3984d14218888"),
+];
 
-/// Makes a test of each reader, which gets its file from every release.
+/// Makes a test of each reader, which gets its file from every release that has it.
 macro_rules! read_samples {
     ($($file:literal => $module:ident::$reader:ident,)*) => {
         const READ_FILES: &[&str] = &[$($file),*];
         $(#[test]
         fn $reader() {
-            RELEASES.iter().for_each(|(release, _)| $module::$reader(&locate_folder(release).join($file)));
+            locate_samples($file).iter().for_each(|sample| $module::$reader(sample));
         })*
     };
 }
@@ -44,7 +50,15 @@ read_samples! {
     "worker.tar.gz" => machines::worker_boots_without_a_change,
     "backup.tar.gz" => machines::backup_has_all_that_a_new_founder_needs,
     "known_clusters" => machines::known_cluster_is_found_by_its_host,
-    "cluster-objects.json" => machines::rollout_goes_on_and_loses_nothing,
+    "slot-tables.tar.gz" => verdicts::slot_tables_keep_their_meaning,
+    "installed-disk.tar.gz" => disks::installed_disk_is_recognised,
+    "encrypted-disk.tar.gz" => disks::encrypted_disk_is_recognised_with_its_signer_and_key,
+    "cluster-objects.json" => cluster::rollout_goes_on_and_loses_nothing,
+    "api-objects.json" => cluster::revision_goes_on_and_means_the_same,
+    "api-objects.json" => cluster::records_of_the_cluster_lose_nothing,
+    "api-objects.json" => cluster::addons_can_be_applied_over_the_old_ones,
+    "persistent-volumes.json" => cluster::provisioner_may_still_change_its_volumes,
+    "volumes.tar.gz" => cluster::volumes_keep_their_folders,
     "channel.tar.gz" => releases::channel_leads_to_a_genuine_release_and_os_image,
     "enrolment.json" => wire::join_works_with_an_old_machine_and_an_old_control_plane,
     "admin-handshakes.json" => wire::old_admin_is_admitted,
@@ -52,6 +66,7 @@ read_samples! {
     "mesh.json" => wire::mesh_learns_members_and_records_from_an_old_node,
     "distribution.json" => wire::file_is_fetched_from_an_old_node,
     "commands.json" => commands::commands_send_and_print_the_same,
+    "admin-requests.json" => commands::requests_of_an_old_client_are_understood,
     "command-line.json" => interface::commands_and_flags_are_still_offered,
     "settings.json" => interface::settings_mean_the_same,
     "constants.json" => interface::ports_exit_codes_and_labels_are_the_same,
@@ -64,6 +79,7 @@ read_samples! {
 #[test]
 fn no_sample_is_changed_removed_or_unread() {
     let hash = |path: PathBuf| encode_hex(&Sha256::digest(read(&path)));
+    let mut earlier = BTreeSet::new();
     for (release, pinned) in RELEASES {
         let folder = locate_folder(release);
         assert_eq!(hash(folder.join("SHA256SUMS")), pinned, "{release}: samples never change");
@@ -71,12 +87,23 @@ fn no_sample_is_changed_removed_or_unread() {
         let names: BTreeSet<String> = names.filter(|name| name != "SHA256SUMS").collect();
         let sums: String = names.iter().map(|name| format!("{}  {name}\n", hash(folder.join(name)))).collect();
         assert_eq!(sums, read_text(&folder.join("SHA256SUMS")), "{release}: samples never change");
-        for name in names {
+        assert!(names.is_superset(&earlier), "{release} lacks a kind of sample that the release before it has");
+        for name in &names {
             // Only a unit test can build a status without a node that runs.
-            let has_unit_test = include_str!("../../src/cli/status/text.rs").contains(&format!("{release}/{name}"));
+            let unit_tests = include_str!("../../src/cli/status/released_tests.rs");
+            let has_unit_test = unit_tests.contains(&format!("{release}/{name}"));
             assert!(READ_FILES.contains(&name.as_str()) || has_unit_test, "no test reads {release}/{name}");
         }
+        earlier = names;
     }
+}
+
+/// Returns the file of each release, from the first one that has it.
+fn locate_samples(name: &str) -> Vec<PathBuf> {
+    let files = RELEASES.iter().map(|(release, _)| locate_folder(release).join(name));
+    let files: Vec<_> = files.skip_while(|file| !file.exists()).collect();
+    assert!(!files.is_empty(), "no release has {name}");
+    files
 }
 
 fn locate_folder(release: &str) -> PathBuf {

@@ -20,7 +20,8 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use crate::machines::{NOW, parse_embedded, plan_boot};
+use crate::cluster::parse_embedded;
+use crate::machines::{NOW, plan_boot};
 use crate::{RELEASES, locate_folder, read, read_json, unpack};
 
 fn unpack_machine(name: &str) -> (TempDir, SystemRoot) {

@@ -1,6 +1,8 @@
 //! `kubeboot status`: shows what this machine is, whether it is healthy, and with `--why` where each setting came from.
 
 mod metrics;
+#[cfg(test)]
+mod released_tests;
 mod text;
 mod upkeep;
 

@@ -149,7 +149,7 @@ fn format_last_error(error: &Value) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use model::certificates::Validity;
     use model::health::HealthCheckResult;
     use model::slots::{ActiveRelease, CheckedBy, ReleaseLocation, SkippedRelease, Slot, SlotEvent, Slots};
@@ -197,8 +197,7 @@ mod tests {
         }
     }
 
-    #[test]
-    fn unhealthy_node_shows_every_section() {
+    pub(in crate::cli::status) fn build_unhealthy_status() -> Status {
         let build_result = |check: &str, pass, observed: &str| HealthCheckResult {
             check: check.to_owned().into(),
             pass,
@@ -211,7 +210,7 @@ mod tests {
         for event in [SlotEvent::Request, SlotEvent::Start, SlotEvent::RollBack] {
             slots.apply_event((Slot::B, digest), event, "kubelet keeps failing", 0).unwrap();
         }
-        let status = Status {
+        Status {
             cluster_upgrade: Vec::new(),
             state: MachineState::Node,
             kubeboot: "0.2.0",
@@ -274,18 +273,13 @@ mod tests {
             .into(),
             last_error: Some(json!({"command": "boot", "what": "a", "why": ["b", "c"], "fix": ["d"]})),
             problems: vec!["x is damaged".into()],
-        };
-        insta::assert_snapshot!(format_status(&status));
-        assert_has_keys(&json!(status), &include_str!("../../../tests/released/0dd3f56/status.json").parse().unwrap());
+        }
     }
 
-    fn assert_has_keys(new: &Value, released: &Value) {
-        for (key, value) in released.as_object().into_iter().flatten() {
-            assert_has_keys(new.get(key).unwrap_or_else(|| panic!("the JSON key {key} is gone")), value);
-        }
-        for (index, item) in released.as_array().into_iter().flatten().enumerate() {
-            assert_has_keys(&new[index], item);
-        }
+    #[test]
+    fn unhealthy_node_shows_every_section() {
+        let status = build_unhealthy_status();
+        insta::assert_snapshot!(format_status(&status));
     }
 
     #[test]
