@@ -7,7 +7,7 @@ use std::time::Duration;
 use model::console_text::{self, ColorMode, ErrorReport};
 use model::exit::{CommandError, Exit};
 use model::paths;
-use model::settings::{SettingError, build_settings_error};
+use model::settings::SettingError;
 use model::sources::manual;
 use zeroize::Zeroizing;
 
@@ -157,7 +157,7 @@ pub fn start_boot_unit(note: PrintNote, limit: Duration) -> Result<BootProgress,
 }
 
 fn build_settings_error(problems: &[SettingError]) -> CommandError {
-    CommandError { exit: Exit::BadInput, report: build_settings_error(problems) }
+    CommandError { exit: Exit::BadInput, report: model::settings::build_settings_error(problems) }
 }
 
 /// Returns why the command did nothing.
