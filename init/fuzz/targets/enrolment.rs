@@ -5,7 +5,7 @@
 use model::certificates::{profile, signing_request};
 use model::cluster_records::NodeRecord;
 use model::cluster_records::statement::NodeStatement;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{NodeRole, Seed, SigningKey, compute_fingerprint};
 use protocol::enrolment::admin_handshake::{AdminEvent, AdminHandshake, AdminStep};
 use protocol::enrolment::decision::{AdmissionFacts, ClusterPolicy};

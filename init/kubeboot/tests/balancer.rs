@@ -24,7 +24,7 @@ impl BalancerProcess {
     fn start(servers: &[SocketAddr]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
-        std::fs::write(path("endpoints"), model::plan::record::ApiEndpoints::new(servers.iter().copied()).to_json())
+        std::fs::write(path("endpoints"), model::records::ApiEndpoints::new(servers.iter().copied()).to_json())
             .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

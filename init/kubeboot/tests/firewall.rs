@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use model::kubernetes::{RenderContext, firewall};
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 use model::settings::platform::MetadataAccess;
 use model::settings::{NetworkBackend, NetworkSettings, Settings};
 use nix::sched::{CloneFlags, setns};

@@ -13,7 +13,7 @@ use model::cluster_upgrade::report::NodeReport;
 use model::cluster_upgrade::settings::record::RevisionRecord;
 use model::etcd::Membership;
 use model::kubernetes::addons::inventory;
-use model::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
+use model::records::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use model::settings::pinned::PinnedSettings;
 use model::slots::Slots;
 use protocol::admin::objects::{AdminObject, UserObject};

@@ -11,7 +11,7 @@ use crate::console_text::ErrorReport;
 use crate::lenient::Lenient;
 use crate::newer_data::ReadError;
 use crate::paths;
-use crate::plan::record::ClusterRecord;
+use crate::records::ClusterRecord;
 use crate::settings::{Settings, shared};
 use crate::token::Seed;
 

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Error, Result, ensure};
 use image_builder::hardware::{Chipset, DiskBus, Hardware};
 use model::paths;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 
 use super::guest_agent;
 use crate::disk::MountedVar;

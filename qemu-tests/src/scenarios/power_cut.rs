@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use model::paths;
 use model::plan::PlanStep;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::timeline::EventKind;
 use nix::sched::{CloneFlags, setns};
 use rustix::fs::{IFlags, ioctl_getflags};

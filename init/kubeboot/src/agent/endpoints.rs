@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use model::paths;
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use protocol::balancer::BalancerView;
 use tracing::{info, warn};
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use base64::Engine;
 use model::api_objects::{ApiResource, ApiResourceList, List, Node, ObjectReference, Status, format_node_path};
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use reqwest::Method;
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use nix::sys::socket::{getsockopt, sockopt};
 use protocol::balancer::{BalancerAction, BalancerTiming, BalancerView};
 use tokio::net::TcpStream;

@@ -27,8 +27,8 @@ pub use context::{
 use model::exit::{CommandError, Exit};
 use model::kubernetes::addons::policies;
 use model::plan::joined_node_spec::NOT_JOINED_REASON;
-use model::plan::record::ClusterRecord;
 use model::plan::{self, ControlPlaneSpec, PlanStep};
+use model::records::ClusterRecord;
 use model::settings::{Role, Settings};
 use model::timeline::{EventKind, StepOutcome};
 use model::token::{NodeRole, Seed, compute_fingerprint};

@@ -2,7 +2,7 @@
 
 use model::exit::{CommandError, Exit};
 use model::paths;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 use model::settings::format_ignored_setting;
 use model::settings::pinned::PinnedSettings;
 

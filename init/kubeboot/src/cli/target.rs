@@ -7,7 +7,7 @@ use std::sync::Arc;
 use model::exit::{CommandError, Exit};
 use model::newer_data::{ReadError, parse_json};
 use model::paths;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::exchange::explain_older_node;
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};

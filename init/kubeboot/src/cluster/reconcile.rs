@@ -192,7 +192,7 @@ mod real;
 
 #[cfg(test)]
 pub(super) mod tests {
-    use model::plan::record::ApiEndpoints;
+    use model::records::ApiEndpoints;
 
     use crate::api_client::fake_server::{create_authority, create_client, start_server};
     use crate::api_client::fetch_api_servers;

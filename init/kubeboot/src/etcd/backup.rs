@@ -10,7 +10,7 @@ use std::process::{ChildStdin, Command, Stdio};
 
 use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, BACKUP_VERSIONS, BackupVersions, list_backup_files};
 use model::paths;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 use model::settings::shared::{self, SharedSettings};
 use protocol::admin::ADMIN_REQUEST_TIMEOUT;
 use zeroize::Zeroizing;

@@ -6,7 +6,7 @@ use model::console_text::{ErrorReport, LastMessage};
 use model::etcd::peers::{EtcdPeers, NextAttempt};
 use model::etcd::{self, JoinStep, LEARNER_TIMEOUT, LocalMember, Member, MemberState, Membership};
 use model::paths;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 
 use crate::etcd::{
     EtcdApi, EtcdGateway, MembershipReply, find_healthy_member, format_client_url, format_peer_url,

@@ -23,7 +23,7 @@ use model::etcd::{self, CLIENT_PORT, EtcdRequest, Member, MemberState, Membershi
 use model::kubernetes::format_endpoint;
 use model::newer_data::ReadError;
 use model::paths;
-use model::plan::record::{ApiEndpoints, NodeIdentity};
+use model::records::{ApiEndpoints, NodeIdentity};
 use serde_json::Value;
 use tracing::info;
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::settings::{Role, shared};
 use model::token::Seed;
 use model::{older_var, paths};

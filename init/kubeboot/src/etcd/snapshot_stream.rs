@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use model::api_objects::api_types;
 use model::etcd::CLIENT_PORT;
 use model::kubernetes::select_loopback_address;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 use sha2::{Digest, Sha256};
 
 use crate::etcd::{EtcdClient, format_client_url};

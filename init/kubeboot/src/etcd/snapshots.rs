@@ -11,8 +11,8 @@ use model::etcd::snapshots::{Snapshot, SnapshotKind, choose_revision_bump, parse
 use model::hex::encode_hex;
 use model::kubernetes::select_loopback_address;
 use model::paths;
-use model::plan::record::NodeIdentity;
 use model::preflight::format_size;
+use model::records::NodeIdentity;
 use nix::fcntl::Flock;
 use tracing::warn;
 

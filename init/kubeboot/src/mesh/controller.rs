@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use model::api_objects::NODES_PATH;
 use model::cluster_upgrade::report::ClusterNode;
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use protocol::admin::key_line::collect_settings_keys;
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::mesh::PORT;

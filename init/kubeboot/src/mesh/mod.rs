@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use model::hex::decode_hex;
 use model::paths;
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use protocol::mesh::PORT;
 use protocol::mesh::publish::{ClusterFacts, KnownAdmins};
 use tokio::sync::{Notify, mpsc};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use model::cluster_records::objects;
 use model::newer_data::ReadError;
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::objects::{ADMIN_KIND, AdminObject};
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};

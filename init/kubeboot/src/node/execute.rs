@@ -12,7 +12,7 @@ use model::kubernetes::{encryption, kubeconfig};
 use model::paths;
 use model::plan::PlanStep;
 use model::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
-use model::plan::record::{ApiEndpoints, ClusterRecord};
+use model::records::{ApiEndpoints, ClusterRecord};
 use model::settings::pinned::{PinnedSettings, SettingDifference};
 use model::token::{Seed, Token};
 use protocol::enrolment::join_handshake::EnrolledNode;

@@ -17,7 +17,7 @@ use model::health::ExpectedState;
 use model::kubernetes::{self, kubeconfig, static_pods};
 use model::newer_data::{ReadError, parse_json};
 use model::paths;
-use model::plan::record::{ClusterRecord, NodeIdentity};
+use model::records::{ClusterRecord, NodeIdentity};
 use model::settings::pinned::PinnedSettings;
 use model::settings::{KubeProxyMode, NetworkBackend, Role, Settings};
 use model::slots::ActiveRelease;

@@ -3,7 +3,7 @@
 use std::io;
 
 use model::paths;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 use model::release::{ReleaseManifest, VerifiedRelease, sample};
 use model::settings::{Role, Settings};
 use model::slots::{Slot, SlotEvent, Slots};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use model::health::Outcome;
 use model::lenient::Lenient;
-use model::plan::record::NodeIdentity;
+use model::records::NodeIdentity;
 use model::registry::{RegistryEndpoint, TokenChallenge, parse_retry_after};
 use model::release::channel::MAX_INDEX_LENGTH;
 use model::settings::Settings;

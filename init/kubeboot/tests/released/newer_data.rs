@@ -53,7 +53,7 @@ fn record_of_a_higher_format_is_neither_damaged_nor_replaced() {
             let error = boot::build_state_error(&plan_boot(&root, &this_node).unwrap_err());
             assert_says_newer(error.report.to_line(), "format 2");
             assert!(error.exit.is_retried() && node::find_damaged_record(&root).is_none(), "{path}");
-            let endpoints = model::plan::record::ApiEndpoints::new(["192.0.2.9:6443".parse().unwrap()]);
+            let endpoints = model::records::ApiEndpoints::new(["192.0.2.9:6443".parse().unwrap()]);
             let used = ThisNode::load(&root).and_then(|_| kubeboot::etcd::save_endpoints(&root, &endpoints));
             assert_says_newer(used.unwrap_err(), path);
         }

@@ -7,8 +7,8 @@ use crate::etcd::Membership;
 use crate::newer_data::{NewerData, ReadError};
 use crate::paths::{self, derive_temp_path};
 use crate::plan::observed_files::{ObservedEntry, ObservedFiles};
-use crate::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use crate::plan::{PlanStep, file_checks};
+use crate::records::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use crate::settings::join_with_commas;
 use crate::settings::pinned::PinnedSettings;
 

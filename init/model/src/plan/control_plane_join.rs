@@ -45,7 +45,7 @@ mod tests {
     use crate::paths;
     use crate::plan::control_plane_join::*;
     use crate::plan::observed_files::ObservedEntry;
-    use crate::plan::record::NodeIdentity;
+    use crate::records::NodeIdentity;
 
     fn joining_node() -> JoinedNodeSpec {
         JoinedNodeSpec {

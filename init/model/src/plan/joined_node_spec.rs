@@ -17,8 +17,8 @@ use crate::kubernetes::kubeconfig;
 use crate::paths;
 use crate::plan::common_steps::make_write_step;
 use crate::plan::observed_files::ObservedFiles;
-use crate::plan::record::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use crate::plan::{PlanStep, StateError, common_steps, file_checks};
+use crate::records::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use crate::token::NodeRole;
 
 /// The desired state of every machine that joins a cluster.

@@ -23,7 +23,6 @@ use serde::Serialize;
 use crate::certificates::{AdminKey, CertificateAuthority, CertificateError, CertificateSpec, LeafCertificate};
 use crate::newer_data::{self, NewerData};
 use crate::paths;
-pub use crate::records as record;
 
 /// One step of a plan. Steps hold no secret: keys are generated where they are written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -17,8 +17,8 @@ use crate::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
 use crate::plan::joined_node_spec::RenewalScope::{self, Unusable, UnusableOrDue};
 use crate::plan::joined_node_spec::{WORKER_AUTHORITIES, plan_joined_node};
 use crate::plan::observed_files::EtcdDataSize;
-use crate::plan::record::{ApiEndpoints, ClusterRecord};
 use crate::plan::*;
+use crate::records::{ApiEndpoints, ClusterRecord};
 use crate::settings::pinned::PinnedSettings;
 use crate::token::{NodeRole, Seed};
 

@@ -6,7 +6,7 @@
 
 use model::hex::{decode_hex, encode_hex};
 use model::newer_data::ReadError;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 
 /// Most lines that the file may have.

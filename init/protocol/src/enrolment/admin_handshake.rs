@@ -5,7 +5,7 @@
 //! comes back as an event.
 
 use model::certificates::UnixSeconds;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::SECRET_LENGTH;
 
 use crate::enrolment::handshake_error::HandshakeError;

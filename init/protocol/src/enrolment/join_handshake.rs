@@ -7,7 +7,7 @@ use model::certificates::{Sign, UnixSeconds, profile, signing_request, verificat
 use model::cluster_records::statement::NodeStatement;
 use model::codec::SIGNATURE_LENGTH;
 use model::hex::decode_hex;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::release::ReleaseVersion;
 use model::token::{JoinToken, NodeRole, SECRET_LENGTH, Token, compute_fingerprint};
 use zeroize::Zeroizing;

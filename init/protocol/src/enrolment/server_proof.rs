@@ -3,7 +3,7 @@
 
 use model::certificates::{UnixSeconds, verification};
 use model::cluster_records::statement::StatementError;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 
 use crate::enrolment::handshake_error::{HandshakeError, ServerProofError};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::certificates::{DAY, Sign, UnixSeconds};
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 
 use crate::mesh::admin_key_set::AdminKeySet;
 use crate::mesh::announcement::NodeId;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use model::exit::{CommandError, Exit};
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::exchange::split_answer;
 use protocol::admin::exchange::{ClientEvent, ClientExchange, ClientStep};

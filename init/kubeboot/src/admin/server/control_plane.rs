@@ -93,7 +93,7 @@ impl ControlPlaneAdmin {
     }
 
     /// Returns the cluster's record.
-    pub fn cluster(&self) -> &model::plan::record::ClusterRecord {
+    pub fn cluster(&self) -> &model::records::ClusterRecord {
         &self.this_node.cluster
     }
 

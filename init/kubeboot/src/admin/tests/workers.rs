@@ -3,7 +3,7 @@
 
 use model::cluster_records::NodeRecord;
 use model::cluster_records::statement::NodeStatement;
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use model::settings::Role;
 use model::token::{NodeRole, Seed};
 use protocol::admin::exchange::split_answer;

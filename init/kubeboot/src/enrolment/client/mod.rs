@@ -12,7 +12,7 @@ use model::console_text::{self, ErrorReport};
 use model::facts::diagnosis::NetworkStep;
 use model::hex::decode_hex;
 use model::paths;
-use model::plan::record::{ApiEndpoints, NodeIdentity};
+use model::records::{ApiEndpoints, NodeIdentity};
 use model::release::ReleaseVersion;
 use model::settings::pinned::PinnedSettings;
 use model::settings::shared;

@@ -84,8 +84,7 @@ fn check_full_cluster_recovers(root: &SystemRoot, api: &ApiClient, members: &[&E
     let error = (0..100).find_map(|_| write_large_object(api).err()).expect("the quota is reached");
     assert!(error.contains("database space exceeded"), "{error}");
     assert!(members[0].read_status().unwrap().check().unwrap_err().contains("NOSPACE"));
-    let node =
-        model::plan::record::NodeIdentity { address: [127, 0, 0, 1].into(), ..model::kubernetes::sample::node() };
+    let node = model::records::NodeIdentity { address: [127, 0, 0, 1].into(), ..model::kubernetes::sample::node() };
     let name = snapshots::take_snapshot(root, &node, model::etcd::snapshots::SnapshotKind::Manual).unwrap();
     snapshots::prepare_restore(root, &node, &name).unwrap();
 

@@ -13,7 +13,7 @@ use model::plan::StateError;
 use model::plan::joined_node_spec::{
     RenewalScope, WORKER_AUTHORITIES, plan_grant_refresh, plan_joined_node, split_at_enrolment,
 };
-use model::plan::record::{ClusterRecord, NodeIdentity};
+use model::records::{ClusterRecord, NodeIdentity};
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
 use model::token::{NodeRole, Seed};

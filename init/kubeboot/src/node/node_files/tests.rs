@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use model::certificates::{DAY, LeafCertificate};
 use model::kubernetes::sample;
 use model::plan::StateError;
-use model::plan::record::{ClusterRecord, NodeIdentity};
+use model::records::{ClusterRecord, NodeIdentity};
 use model::settings::pinned::PinnedSettings;
 use proptest::prelude::*;
 

@@ -137,12 +137,8 @@ fn build_backend() -> TestBackend {
     let World { cluster: world_cluster, mut policy, seed, .. } = World::new();
     let bootstrap_key = seed.bootstrap_key();
     let now = clock::unix_seconds();
-    let record = model::plan::record::ClusterRecord::new_unsigned(
-        [1; 16],
-        now,
-        &bootstrap_key.public_key(),
-        &key(8).public_key(),
-    );
+    let record =
+        model::records::ClusterRecord::new_unsigned([1; 16], now, &bootstrap_key.public_key(), &key(8).public_key());
     let certificate = bootstrap_key.sign(&record.signed_bytes());
     policy.bootstrapped_at = now;
     let cluster_identity = ClusterIdentity { bootstrapped_at: now, certificate, ..world_cluster };

@@ -51,7 +51,7 @@ pub(super) fn create_founder_at(root: &SystemRoot, address: IpAddr) -> ThisNode 
     }
     let settings = kubernetes::sample::settings();
     let pinned = PinnedSettings { format: 1, settings: settings.clone(), origins: BTreeMap::new() };
-    let node = plan::record::NodeIdentity { address, ..kubernetes::sample::node() };
+    let node = model::records::NodeIdentity { address, ..kubernetes::sample::node() };
     let given_bootstrap_key = Some(Seed::new(SEED).bootstrap_key().public_key());
     let founder =
         ControlPlaneSpec { settings: settings.clone(), node, given_bootstrap_key, pinned_settings: pinned.to_json() };

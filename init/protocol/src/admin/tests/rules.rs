@@ -2,7 +2,7 @@
 
 use model::certificates::DAY;
 use model::kubernetes::yaml;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::compute_fingerprint;
 use proptest::prelude::*;
 use serde_json::json;

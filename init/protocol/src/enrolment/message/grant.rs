@@ -6,7 +6,7 @@ use model::certificates::CertificateAuthority;
 use model::certificates::shared_keys::{HeldKey, SharedKey};
 use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, decode_role, encode_role};
-use model::plan::record::ApiEndpoints;
+use model::records::ApiEndpoints;
 use model::token::NodeRole;
 use zeroize::Zeroizing;
 

@@ -7,7 +7,7 @@ use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, KEY_LENGTH, SIGNATURE_LENGTH, encode_role};
 use model::hex::decode_hex;
 use model::newer_data::ReadError;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::NodeRole;
 
 use crate::enrolment::transcript::HINT_LENGTH;
@@ -141,7 +141,7 @@ pub struct WorkerProof {
     pub signature: [u8; SIGNATURE_LENGTH],
 }
 
-/// The cluster's public identity: the fields of `cluster.json` (`plan::record`) as bytes.
+/// The cluster's public identity: the fields of `cluster.json` (`model::records`) as bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterIdentity {
     /// Its id.

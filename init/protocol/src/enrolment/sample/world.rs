@@ -9,7 +9,7 @@ use model::certificates::shared_keys::SharedKey;
 use model::certificates::{CertificateAuthority, Sign, UnixSeconds, profile, sample};
 use model::cluster_records::statement::NodeStatement;
 use model::cluster_records::{NodeRecord, TokenOrigin, TokenRecord};
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{JoinToken, NodeRole, SECRET_LENGTH, Seed, SigningKey};
 use zeroize::Zeroizing;
 

@@ -4,7 +4,7 @@
 //! An attacker with two TLS connections has two exporters. Some tests give both sides the same exporter, as if
 //! TLS itself were broken, to show that the transcript alone also protects the handshake.
 
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 use proptest::prelude::*;
 

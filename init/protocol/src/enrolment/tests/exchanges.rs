@@ -1,7 +1,7 @@
 //! How honest handshakes end: what is granted, what is recorded, and what is never sent.
 
 use model::cluster_records::statement::{NodeStatement, StatementError};
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::token::{NodeRole, SECRET_LENGTH, Seed, Token, TokenKind};
 
 use super::attacks::{record_session, run_worker_join};

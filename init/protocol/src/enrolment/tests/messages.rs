@@ -6,7 +6,7 @@ use model::certificates::CertificateAuthority;
 use model::certificates::shared_keys::SharedKey;
 use model::cluster_records::statement::NodeStatement;
 use model::codec::DecodeError;
-use model::plan::record::ClusterRecord;
+use model::records::ClusterRecord;
 use model::release::ReleaseVersion;
 use model::token::NodeRole;
 use proptest::prelude::*;
