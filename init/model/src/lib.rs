@@ -38,6 +38,7 @@ pub mod settings;
 pub mod slots;
 pub mod sources;
 pub mod ssh;
+mod text_form;
 pub mod timeline;
 pub mod token;
 pub mod upgrade;

@@ -11,6 +11,7 @@ use crate::release::signature::KeyId;
 use crate::release::timestamp::Timestamp;
 use crate::release::verity::{BLOCK_SIZE, count_tree_blocks};
 use crate::release::{ReleaseVersion, TargetVersion, Trailer};
+use crate::text_form::impl_string_conversions;
 
 /// The only format so far. A release that an older kubeboot could misread gets a higher one.
 pub const FORMAT: u32 = 1;
@@ -323,16 +324,4 @@ impl FromStr for Digest {
     }
 }
 
-impl TryFrom<String> for Digest {
-    type Error = DigestError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<Digest> for String {
-    fn from(digest: Digest) -> Self {
-        digest.to_string()
-    }
-}
+impl_string_conversions!(Digest);

@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text_form::impl_string_conversions;
+
 /// A release's version, `1.37.2-4`: the Kubernetes version and the build number. Versions are ordered by these
 /// numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,19 +76,7 @@ fn parse_number(text: &str) -> Option<u32> {
     if is_decimal && is_shortest { text.parse().ok() } else { None }
 }
 
-impl TryFrom<String> for ReleaseVersion {
-    type Error = ReleaseVersionError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<ReleaseVersion> for String {
-    fn from(version: ReleaseVersion) -> Self {
-        version.to_string()
-    }
-}
+impl_string_conversions!(ReleaseVersion);
 
 /// The version of what an upgrade installs: `1.37.2-4` for a release, `os-3` for an OS image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -125,19 +115,7 @@ impl FromStr for TargetVersion {
     }
 }
 
-impl TryFrom<String> for TargetVersion {
-    type Error = ReleaseVersionError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<TargetVersion> for String {
-    fn from(version: TargetVersion) -> Self {
-        version.to_string()
-    }
-}
+impl_string_conversions!(TargetVersion);
 
 #[cfg(test)]
 mod tests {

@@ -7,6 +7,8 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::text_form::impl_string_conversions;
+
 /// An address block such as `10.244.0.0/16`; the address is the block's first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -65,12 +67,6 @@ impl fmt::Display for Cidr {
     }
 }
 
-impl From<Cidr> for String {
-    fn from(cidr: Cidr) -> String {
-        cidr.to_string()
-    }
-}
-
 /// Why a text is no [`Cidr`]. Each message completes "expected …".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CidrError {
@@ -82,13 +78,7 @@ pub enum CidrError {
     HostBits(Cidr),
 }
 
-impl TryFrom<String> for Cidr {
-    type Error = CidrError;
-
-    fn try_from(text: String) -> Result<Self, CidrError> {
-        text.parse()
-    }
-}
+impl_string_conversions!(Cidr);
 
 impl FromStr for Cidr {
     type Err = CidrError;

@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text_form::impl_string_conversions;
+
 /// A file on a volume that is attached to the machine: `volume:LABEL/PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -37,19 +39,7 @@ impl fmt::Display for VolumeFile {
     }
 }
 
-impl TryFrom<String> for VolumeFile {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<VolumeFile> for String {
-    fn from(file: VolumeFile) -> Self {
-        file.to_string()
-    }
-}
+impl_string_conversions!(VolumeFile);
 
 #[cfg(test)]
 mod tests {
