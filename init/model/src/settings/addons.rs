@@ -70,18 +70,13 @@ impl From<Cidr> for AddressRange {
 }
 
 /// A value that has addresses which are in use otherwise.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: found {value}, expected {expected}")]
 pub struct AddressConflict {
     pub key: &'static str,
     pub value: String,
     /// Completes "expected …".
     pub expected: String,
-}
-
-impl std::fmt::Display for AddressConflict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: found {}, expected {}", self.key, self.value, self.expected)
-    }
 }
 
 /// Compares the API's address and the pool with each other, with the cluster's blocks, and with `nodes`.

@@ -6,8 +6,6 @@
 //! a block are always detected. That includes every single substitution and every swap of neighbours, and those can
 //! also be located.
 
-use std::fmt;
-
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::token::{SECRET_LENGTH, TokenKind};
@@ -44,13 +42,16 @@ pub enum Typo {
 }
 
 /// Why a text is not a valid token. Never contains any part of the token except its prefix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not begin like a token.
+    #[error("a text that is not a token: tokens begin with kb1s- (seed), kb1c- (control plane) or kb1w- (worker)")]
     NotAToken,
     /// The token is in the format of a later kubeboot version.
+    #[error("a token of version {0}; this release reads version 1")]
     UnsupportedVersion(u32),
     /// The text has a character that no token has.
+    #[error("a token with a character that tokens do not have: {character:?}, character {position} of group {group}")]
     InvalidCharacter {
         /// The character. It is safe to show because no token contains it.
         character: char,
@@ -60,6 +61,7 @@ pub enum TokenError {
         position: usize,
     },
     /// The token is too short or too long.
+    #[error("a token with {actual} characters after its prefix instead of {expected}")]
     Length {
         /// The expected number of characters after the prefix, without hyphens.
         expected: usize,
@@ -67,41 +69,22 @@ pub enum TokenError {
         actual: usize,
     },
     /// The checksum does not match. Contains the typing error if it could be located.
+    #[error("a token {}", describe_typo(*.0))]
     Checksum(Option<Typo>),
 }
 
-impl fmt::Display for TokenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            TokenError::NotAToken => f.write_str(
-                "a text that is not a token: tokens begin with kb1s- (seed), kb1c- (control plane) or kb1w- (worker)",
-            ),
-            TokenError::UnsupportedVersion(version) => {
-                write!(f, "a token of version {version}; this release reads version 1")
-            }
-            TokenError::InvalidCharacter { character, group, position } => write!(
-                f,
-                "a token with a character that tokens do not have: {character:?}, character {position} of group {group}"
-            ),
-            TokenError::Length { expected, actual } => {
-                write!(f, "a token with {actual} characters after its prefix instead of {expected}")
-            }
-            TokenError::Checksum(Some(Typo::Character { group, position })) => {
-                write!(f, "a token with a typing error: character {position} of group {group} is wrong")
-            }
-            TokenError::Checksum(Some(Typo::Swapped { group, position })) => write!(
-                f,
-                "a token with a typing error: character {position} of group {group} and the next one are swapped"
-            ),
-            TokenError::Checksum(Some(Typo::Prefix)) => {
-                f.write_str("a token whose prefix does not match the rest of it")
-            }
-            TokenError::Checksum(None) => f.write_str("a token with more than one typing error"),
+fn describe_typo(typo: Option<Typo>) -> String {
+    match typo {
+        Some(Typo::Character { group, position }) => {
+            format!("with a typing error: character {position} of group {group} is wrong")
         }
+        Some(Typo::Swapped { group, position }) => {
+            format!("with a typing error: character {position} of group {group} and the next one are swapped")
+        }
+        Some(Typo::Prefix) => "whose prefix does not match the rest of it".to_owned(),
+        None => "with more than one typing error".to_owned(),
     }
 }
-
-impl std::error::Error for TokenError {}
 
 type SecretBlock = Zeroizing<[u8; SECRET_LENGTH]>;
 

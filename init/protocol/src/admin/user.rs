@@ -36,12 +36,7 @@ pub enum UserRole {
 
 impl fmt::Display for UserRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            UserRole::View => "view",
-            UserRole::Edit => "edit",
-            UserRole::Admin => "admin",
-            UserRole::ClusterAdmin => "cluster-admin",
-        })
+        self.serialize(f)
     }
 }
 

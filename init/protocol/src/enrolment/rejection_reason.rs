@@ -1,6 +1,5 @@
 //! Why the server rejected a client, for its log, and how much of that the client may know.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use model::certificates::UnixSeconds;
@@ -16,40 +15,56 @@ use crate::enrolment::message::{ProtocolVersions, Rejection};
 use crate::ssh::SshSignatureError;
 
 /// Why a join token is not accepted. The joining machine learns only that it is not accepted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JoinTokenError {
     /// The cluster does not know the token.
+    #[error("its token is unknown: never created here, revoked, or long expired")]
     Unknown,
     /// The signature is not by the token's join key.
+    #[error("its token's signature is not valid for this connection and handshake")]
     InvalidSignature,
     /// It admits another role, which is given here.
+    #[error("its token admits a {}", describe_role(*.0))]
     WrongRole(NodeRole),
     /// It has expired.
+    #[error("its token expired {} ago", format_duration(*.ago))]
     Expired {
         /// How many seconds ago.
         ago: u64,
     },
     /// It has no uses left.
+    #[error("its token has no uses left")]
     UsedUp,
     /// It admits more than one control plane.
+    #[error("its token admits more than one control plane, which only the founder's token may")]
     AdmitsSeveralControlPlanes,
 }
 
 /// Why the bootstrap window has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapWindowEnd {
     /// Its time is over.
+    #[error("the founder's token admits control planes only for 24 h after the cluster was bootstrapped")]
     Expired,
     /// All expected machines have joined.
+    #[error("as many control planes as were expected have joined")]
     AllJoined,
 }
 
 /// Why the server rejected a client.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RejectionReason {
     /// The hint in the hello matches no fingerprint of this cluster on this connection.
+    #[error(
+        "it expects another cluster, or somebody intercepts the connection: its hint matches no fingerprint of this \
+         cluster on this connection"
+    )]
     OtherCluster,
     /// Client and server have no protocol version in common.
+    #[error(
+        "it supports protocol versions {} to {}, and this server {} to {}",
+        .theirs.oldest, .theirs.newest, .ours.oldest, .ours.newest
+    )]
     UnsupportedVersion {
         /// The versions that this server supports.
         ours: ProtocolVersions,
@@ -57,12 +72,19 @@ pub enum RejectionReason {
         theirs: ProtocolVersions,
     },
     /// A machine asked a worker to admit it.
+    #[error("this is a worker, and only control planes admit machines")]
     NotAControlPlane,
     /// This worker has no valid statement from the cluster about itself.
+    #[error(
+        "this worker can't prove its identity: it has no valid statement from the cluster. Its agent asks a control \
+         plane for one, within half an hour"
+    )]
     NoStatement,
     /// The received bytes are not a message of this protocol.
+    #[error("it sent a malformed message: {0}")]
     MalformedMessage(DecodeError),
     /// A message that does not belong to this state of the handshake.
+    #[error("expected {expected}, found {received}")]
     UnexpectedMessage {
         /// The expected message or event.
         expected: &'static str,
@@ -70,18 +92,25 @@ pub enum RejectionReason {
         received: &'static str,
     },
     /// A joining machine without a token, or a rejoining node with one.
+    #[error("a joining machine has to present a token, and a rejoining node must not")]
     WrongCredential,
     /// The node key's signature does not match this connection, role and handshake.
+    #[error("its node key's signature is not valid for this connection, role and handshake")]
     InvalidNodeSignature,
     /// The token is not accepted.
+    #[error("{0}")]
     InvalidToken(JoinTokenError),
     /// The bootstrap window for control planes has ended.
+    #[error("{0}. Fix: a fresh token, from kubeboot token create --role control-plane")]
     BootstrapWindowClosed(BootstrapWindowEnd),
     /// The machine wants to rejoin, but no node has its key.
+    #[error("no node has its key")]
     UnknownNode,
     /// The node key was removed from the cluster.
+    #[error("its node key was removed from the cluster")]
     KeyRemoved,
     /// The node key belongs to a node with another name or role.
+    #[error("its node key belongs to the {} {name}", describe_role(*.role))]
     KeyOfOtherNode {
         /// The node's name.
         name: String,
@@ -89,6 +118,11 @@ pub enum RejectionReason {
         role: NodeRole,
     },
     /// Another machine has the name.
+    #[error(
+        "another machine has its name: a {} at {address}. Fix, if that one is gone: kubeboot --node ADDRESS node \
+         remove {name}, with this machine's address",
+        describe_role(*.role)
+    )]
     NameTaken {
         /// The node's name.
         name: String,
@@ -98,6 +132,12 @@ pub enum RejectionReason {
         address: IpAddr,
     },
     /// A removed worker had the name. Its certificates can still read what a node of that name may read.
+    #[error(
+        "its name was that of a removed worker, whose certificates can read the Secrets of a node of that name until \
+         {}. Fix: another name; or, if that worker's disk was emptied or destroyed: kubeboot --node ADDRESS node \
+         free-name {name}, with this machine's address",
+        format_time(*.until)
+    )]
     NameReserved {
         /// The node's name.
         name: String,
@@ -105,10 +145,13 @@ pub enum RejectionReason {
         until: UnixSeconds,
     },
     /// A node can't have this name.
+    #[error("a node can't have its name: {0}")]
     InvalidName(NameProblem),
     /// A node can't have this address.
+    #[error("a node can't have its address {0}")]
     InvalidAddress(IpAddr),
     /// Another node has the address.
+    #[error("its address {address} belongs to the node {node}")]
     AddressTaken {
         /// The address.
         address: IpAddr,
@@ -116,11 +159,18 @@ pub enum RejectionReason {
         node: String,
     },
     /// Every block of the pod CIDR belongs to a node.
+    #[error("the pod CIDR has room for {capacity} nodes, and the cluster has as many")]
     PodCidrFull {
         /// The number of blocks.
         capacity: u64,
     },
     /// The clocks differ too much.
+    #[error(
+        "its clock is {} {} this server's; at most {} are allowed",
+        format_duration(server_time.abs_diff(*client_time)),
+        if client_time < server_time { "behind" } else { "ahead of" },
+        format_duration(MAX_CLOCK_SKEW)
+    )]
     ClockSkew {
         /// The server's clock.
         server_time: UnixSeconds,
@@ -128,6 +178,11 @@ pub enum RejectionReason {
         client_time: UnixSeconds,
     },
     /// The Kubernetes version of the machine is not compatible with the cluster's.
+    #[error(
+        "a {} with its release {release} is not compatible with API servers of release {}",
+        describe_role(*.role),
+        ReleaseRange { oldest: *oldest_api_server, newest: *newest_api_server }
+    )]
     VersionSkew {
         /// The requested role.
         role: NodeRole,
@@ -139,16 +194,22 @@ pub enum RejectionReason {
         newest_api_server: ReleaseVersion,
     },
     /// A certificate request asks for something that the machine may not have.
+    #[error("its certificate request is not allowed: {0}")]
     InvalidCertificateRequest(String),
     /// The ssh signature is not valid.
+    #[error("its ssh signature is not valid: {0}")]
     InvalidAdminSignature(SshSignatureError),
     /// The ssh key does not administer the cluster.
+    #[error("its ssh key does not administer the cluster")]
     NotAnAdmin,
     /// Other machines used the token at the same time, in each of several attempts.
+    #[error("other machines used the same token at the same time; it can try again")]
     Contended,
     /// The server could not look up facts, record the admission or issue certificates; with the reason.
+    #[error("{0}")]
     ServerFailure(String),
     /// No message arrived in time.
+    #[error("no message arrived in time")]
     TimedOut,
 }
 
@@ -201,116 +262,5 @@ pub(super) fn format_duration(seconds: u64) -> String {
         120..7200 => format!("{} min", seconds / 60),
         7200..172_800 => format!("{} h", seconds / 3600),
         _ => format!("{} days", seconds / 86_400),
-    }
-}
-
-impl fmt::Display for JoinTokenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            JoinTokenError::Unknown => {
-                f.write_str("its token is unknown: never created here, revoked, or long expired")
-            }
-            JoinTokenError::InvalidSignature => {
-                f.write_str("its token's signature is not valid for this connection and handshake")
-            }
-            JoinTokenError::WrongRole(role) => write!(f, "its token admits a {}", describe_role(*role)),
-            JoinTokenError::Expired { ago } => write!(f, "its token expired {} ago", format_duration(*ago)),
-            JoinTokenError::UsedUp => f.write_str("its token has no uses left"),
-            JoinTokenError::AdmitsSeveralControlPlanes => {
-                f.write_str("its token admits more than one control plane, which only the founder's token may")
-            }
-        }
-    }
-}
-
-impl fmt::Display for RejectionReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RejectionReason::OtherCluster => f.write_str(
-                "it expects another cluster, or somebody intercepts the connection: its hint matches no fingerprint of \
-                 this cluster on this connection",
-            ),
-            RejectionReason::UnsupportedVersion { ours, theirs } => write!(
-                f,
-                "it supports protocol versions {} to {}, and this server {} to {}",
-                theirs.oldest, theirs.newest, ours.oldest, ours.newest
-            ),
-            RejectionReason::NotAControlPlane => {
-                f.write_str("this is a worker, and only control planes admit machines")
-            }
-            RejectionReason::NoStatement => f.write_str(
-                "this worker can't prove its identity: it has no valid statement from the cluster. Its agent asks a \
-                 control plane for one, within half an hour",
-            ),
-            RejectionReason::MalformedMessage(error) => write!(f, "it sent a malformed message: {error}"),
-            RejectionReason::UnexpectedMessage { expected, received } => {
-                write!(f, "expected {expected}, found {received}")
-            }
-            RejectionReason::WrongCredential => {
-                f.write_str("a joining machine has to present a token, and a rejoining node must not")
-            }
-            RejectionReason::InvalidNodeSignature => {
-                f.write_str("its node key's signature is not valid for this connection, role and handshake")
-            }
-            RejectionReason::InvalidToken(error) => error.fmt(f),
-            RejectionReason::BootstrapWindowClosed(BootstrapWindowEnd::Expired) => f.write_str(
-                "the founder's token admits control planes only for 24 h after the cluster was bootstrapped. Fix: a \
-                 fresh token, from kubeboot token create --role control-plane",
-            ),
-            RejectionReason::BootstrapWindowClosed(BootstrapWindowEnd::AllJoined) => f.write_str(
-                "as many control planes as were expected have joined. Fix: a fresh token, from kubeboot token create \
-                 --role control-plane",
-            ),
-            RejectionReason::UnknownNode => f.write_str("no node has its key"),
-            RejectionReason::KeyRemoved => f.write_str("its node key was removed from the cluster"),
-            RejectionReason::KeyOfOtherNode { name, role } => {
-                write!(f, "its node key belongs to the {} {name}", describe_role(*role))
-            }
-            RejectionReason::NameTaken { name, role, address } => write!(
-                f,
-                "another machine has its name: a {} at {address}. Fix, if that one is gone: kubeboot --node ADDRESS \
-                 node remove {name}, with this machine's address",
-                describe_role(*role)
-            ),
-            RejectionReason::NameReserved { name, until } => write!(
-                f,
-                "its name was that of a removed worker, whose certificates can read the Secrets of a node of that name \
-                 until {}. Fix: another name; or, if that worker's disk was emptied or destroyed: kubeboot --node \
-                 ADDRESS node free-name {name}, with this machine's address",
-                format_time(*until)
-            ),
-            RejectionReason::InvalidName(problem) => write!(f, "a node can't have its name: {problem}"),
-            RejectionReason::InvalidAddress(address) => write!(f, "a node can't have its address {address}"),
-            RejectionReason::AddressTaken { address, node } => {
-                write!(f, "its address {address} belongs to the node {node}")
-            }
-            RejectionReason::PodCidrFull { capacity } => {
-                write!(f, "the pod CIDR has room for {capacity} nodes, and the cluster has as many")
-            }
-            RejectionReason::ClockSkew { server_time, client_time } => {
-                let direction = if client_time < server_time { "behind" } else { "ahead of" };
-                let difference = format_duration(server_time.abs_diff(*client_time));
-                let max = format_duration(MAX_CLOCK_SKEW);
-                write!(f, "its clock is {difference} {direction} this server's; at most {max} are allowed")
-            }
-            RejectionReason::VersionSkew { role, release, oldest_api_server, newest_api_server } => {
-                let releases = ReleaseRange { oldest: *oldest_api_server, newest: *newest_api_server };
-                write!(
-                    f,
-                    "a {} with its release {release} is not compatible with API servers of release {releases}",
-                    describe_role(*role)
-                )
-            }
-            RejectionReason::InvalidCertificateRequest(reason) => {
-                write!(f, "its certificate request is not allowed: {reason}")
-            }
-            RejectionReason::InvalidAdminSignature(error) => write!(f, "its ssh signature is not valid: {error}"),
-            RejectionReason::NotAnAdmin => f.write_str("its ssh key does not administer the cluster"),
-            RejectionReason::Contended => {
-                f.write_str("other machines used the same token at the same time; it can try again")
-            }
-            RejectionReason::ServerFailure(reason) => f.write_str(reason),
-            RejectionReason::TimedOut => f.write_str("no message arrived in time"),
-        }
     }
 }
