@@ -108,17 +108,6 @@ pub struct CertificateStatus {
     pub renew_at: Option<UnixSeconds>,
 }
 
-/// Returns the certificates that must be issued again at `now`, and when the next one is due.
-pub fn schedule_renewals(
-    now: UnixSeconds,
-    certificates: &[CertificateStatus],
-) -> (Vec<&CertificateStatus>, Option<UnixSeconds>) {
-    let leaves = || certificates.iter().filter(|certificate| !certificate.authority);
-    let due = leaves().filter(|leaf| leaf.renew_at.is_none_or(|at| at <= now)).collect();
-    let next = leaves().filter_map(|leaf| leaf.renew_at).filter(|at| *at > now).min();
-    (due, next)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -163,28 +152,6 @@ mod tests {
         for lifetime in [7 * DAY, 365 * DAY] {
             assert_eq!(Validity::starting(local, lifetime).state_at(utc, 0), ValidityState::Good);
         }
-    }
-
-    #[test]
-    fn renewals_list_due_certificates_and_the_next_date() {
-        let certificate = |name: &str, authority, renew_at| CertificateStatus {
-            name: name.into(),
-            path: format!("/{name}"),
-            validity: None,
-            standing: None,
-            authority,
-            renew_at,
-        };
-        let certificates = [
-            certificate("ca", true, None),
-            certificate("a", false, Some(10)),
-            certificate("just due", false, Some(20)),
-            certificate("b", false, Some(30)),
-            certificate("unreadable", false, None),
-        ];
-        let (due, next) = schedule_renewals(20, &certificates);
-        assert_eq!(due.iter().map(|leaf| leaf.name.as_str()).collect::<Vec<_>>(), ["a", "just due", "unreadable"]);
-        assert_eq!(next, Some(30));
     }
 
     proptest! {

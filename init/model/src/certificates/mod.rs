@@ -15,7 +15,7 @@ pub mod signing_request;
 pub mod verification;
 
 pub use admin::AdminKey;
-pub use expiry::{Validity, ValidityState, schedule_renewals};
+pub use expiry::{Validity, ValidityState};
 pub use profile::{
     CertificateAuthority, CertificateFiles, CertificateSpec, CertificateSubject, ExtendedKeyUsage, LeafCertificate, San,
 };

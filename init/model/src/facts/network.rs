@@ -138,11 +138,6 @@ impl Facts {
             None => network.choose_address(ipv4, &settings.os.network),
         }
     }
-
-    /// The address of [`Facts::node_address`]; none if there is an error.
-    pub fn node_ip(&self, settings: &Settings) -> Option<IpAddr> {
-        self.node_address(settings).ok().map(|address| address.ip)
-    }
 }
 
 impl Network {
@@ -250,12 +245,16 @@ mod tests {
         text.parse().expect("an address")
     }
 
+    fn find_node_ip(facts: &Facts, settings: &Settings) -> Option<IpAddr> {
+        facts.node_address(settings).ok().map(|address| address.ip)
+    }
+
     #[test]
     fn the_node_has_the_address_of_its_default_route() {
         let (facts, settings) = (sample::facts(), sample::settings());
         let expected = NodeAddress { ip: ip("10.0.2.15"), second_ip: None, interface: "eth0".into(), mtu: 1500 };
         assert_eq!(facts.node_address(&settings), Ok(expected));
-        assert_eq!(facts.node_ip(&settings), Some(ip("10.0.2.15")));
+        assert_eq!(find_node_ip(&facts, &settings), Some(ip("10.0.2.15")));
     }
 
     #[test]
@@ -265,10 +264,10 @@ mod tests {
         let other = InterfaceAddress { ip: ip("192.168.7.1"), prefix: 24 };
         network.interfaces[1].addresses.insert(0, other);
         facts.network = Fact::Known(network.clone());
-        assert_eq!(facts.node_ip(&settings), Some(ip("10.0.2.15")));
+        assert_eq!(find_node_ip(&facts, &settings), Some(ip("10.0.2.15")));
         network.routes[0].gateway = None;
         facts.network = Fact::Known(network);
-        assert_eq!(facts.node_ip(&settings), Some(ip("192.168.7.1")), "without a gateway, the first address");
+        assert_eq!(find_node_ip(&facts, &settings), Some(ip("192.168.7.1")), "without a gateway, the first address");
     }
 
     /// Router advertisements add IPv6 addresses beside the configured one.
@@ -282,7 +281,7 @@ mod tests {
         let name = "10-kubeboot-000-lan.network".to_owned();
         let text = "[Match]\nName=eth0\n\n[Network]\nAddress=10.9.0.50/24\nAddress=10.0.2.50/24\n".to_owned();
         settings.os.network = vec![NetworkdFile { name, text }];
-        assert_eq!(facts.node_ip(&settings), Some(ip("10.0.2.50")));
+        assert_eq!(find_node_ip(&facts, &settings), Some(ip("10.0.2.50")));
     }
 
     #[test]
@@ -380,7 +379,7 @@ mod tests {
         let gateway = Some(ip("fe80::2"));
         network.routes.push(Route { destination, gateway, interface: "eth0".into(), metric: 1024 });
         facts.network = Fact::Known(network);
-        assert_eq!(facts.node_ip(&settings), Some(ip("fec0::15")));
+        assert_eq!(find_node_ip(&facts, &settings), Some(ip("fec0::15")));
     }
 
     #[test]

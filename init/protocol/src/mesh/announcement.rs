@@ -39,13 +39,6 @@ pub struct NodeHandle(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProcessEpoch(pub u64);
 
-impl ProcessEpoch {
-    /// Returns how often the node had started.
-    pub fn generation(self) -> u32 {
-        (self.0 >> 32) as u32
-    }
-}
-
 /// What a node announces about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Announcement {
@@ -178,6 +171,6 @@ mod tests {
     fn newer_generation_replaces_older_processes() {
         let (older, newer) = (announcement(1, 6, 255).process_epoch(), announcement(1, 7, 0).process_epoch());
         assert!(older < newer);
-        assert_eq!((older.generation(), newer.generation()), (6, 7));
+        assert_eq!((older.0 >> 32, newer.0 >> 32), (6, 7));
     }
 }

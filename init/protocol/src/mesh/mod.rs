@@ -42,8 +42,6 @@ use zeroize::Zeroizing;
 
 /// UDP port of the mesh's packets.
 pub const PORT: u16 = ports::ENROLMENT;
-/// TCP port of the mesh's streams, next to the port of enrolment.
-pub const STREAM_PORT: u16 = ports::MESH_STREAMS;
 
 /// Returns the address where a node accepts streams, from the address where it receives packets: the next port.
 pub fn derive_stream_address(packets: SocketAddr) -> SocketAddr {
