@@ -166,23 +166,17 @@ impl TokenObject {
             TokenOrigin::Created { by } => ("created", by.as_str()),
         };
         let uses = uses_left.map_or("any".to_owned(), |uses| uses.to_string());
-        let mut object = json!({
-            "apiVersion": "v1",
-            "kind": "ConfigMap",
-            "metadata": {"name": self.name(), "namespace": NAMESPACE,
-                "labels": {KIND_LABEL: TOKEN_KIND, ROLE_LABEL: format_role(*role)}},
-            "data": {
-                "role": format_role(*role),
-                "key": STANDARD.encode(public_key),
-                "expires": format_time(*expires_at),
-                "uses": uses,
-                "taken": serde_json::to_string(&self.holders).expect("texts"),
-                "origin": origin,
-                "by": by,
-            },
+        let labels = json!({KIND_LABEL: TOKEN_KIND, ROLE_LABEL: format_role(*role)});
+        let data = json!({
+            "role": format_role(*role),
+            "key": STANDARD.encode(public_key),
+            "expires": format_time(*expires_at),
+            "uses": uses,
+            "taken": serde_json::to_string(&self.holders).expect("texts"),
+            "origin": origin,
+            "by": by,
         });
-        set_resource_version(&mut object, self.resource_version.as_ref());
-        object
+        build_config_map(&self.name(), labels, data, self.resource_version.as_ref())
     }
 
     /// Parses a token's ConfigMap.
@@ -232,29 +226,23 @@ impl NodeObject {
     /// Converts the node to its ConfigMap.
     pub fn to_json(&self) -> Value {
         let NodeRecord { name, role, public_key, address } = &self.record;
-        let mut object = json!({
-            "apiVersion": "v1",
-            "kind": "ConfigMap",
-            "metadata": {"name": self.name(), "namespace": NAMESPACE,
-                "labels": {
-                    KIND_LABEL: NODE_KIND,
-                    ROLE_LABEL: format_role(*role),
-                    NODE_KEY_LABEL: format_key_label(public_key),
-                    ADDRESS_LABEL: format_address_label(*address),
-                }},
-            "data": {
-                "name": name,
-                "role": format_role(*role),
-                "key": STANDARD.encode(public_key),
-                "address": address.to_string(),
-                "state": if self.enrolled { "enrolled" } else { "pending" },
-                "token": self.token_id.map(|id| shorten_token_id(&id)).unwrap_or_default(),
-                "token-id": self.token_id.map(|id| encode_hex(&id)).unwrap_or_default(),
-                "since": format_time(self.admitted_at),
-            },
+        let labels = json!({
+            KIND_LABEL: NODE_KIND,
+            ROLE_LABEL: format_role(*role),
+            NODE_KEY_LABEL: format_key_label(public_key),
+            ADDRESS_LABEL: format_address_label(*address),
         });
-        set_resource_version(&mut object, self.resource_version.as_ref());
-        object
+        let data = json!({
+            "name": name,
+            "role": format_role(*role),
+            "key": STANDARD.encode(public_key),
+            "address": address.to_string(),
+            "state": if self.enrolled { "enrolled" } else { "pending" },
+            "token": self.token_id.map(|id| shorten_token_id(&id)).unwrap_or_default(),
+            "token-id": self.token_id.map(|id| encode_hex(&id)).unwrap_or_default(),
+            "since": format_time(self.admitted_at),
+        });
+        build_config_map(&self.name(), labels, data, self.resource_version.as_ref())
     }
 
     /// Parses a node's ConfigMap.
@@ -338,6 +326,14 @@ impl<'a> ConfigMapData<'a> {
 /// Returns an object's resource version, which changes with every update.
 pub fn read_resource_version(object: &Value) -> Option<String> {
     object.pointer("/metadata/resourceVersion").and_then(Value::as_str).map(str::to_owned)
+}
+
+/// Builds the ConfigMap of a record. `version` is that of the object that it replaces.
+pub fn build_config_map(name: &str, labels: Value, data: Value, version: Option<&String>) -> Value {
+    let metadata = json!({"name": name, "namespace": NAMESPACE, "labels": labels});
+    let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
+    set_resource_version(&mut object, version);
+    object
 }
 
 /// Sets the resource version that an object replaces.

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{
-    ConfigMapData, KIND_LABEL, NAMESPACE, format_time, read_resource_version, set_resource_version,
+    ConfigMapData, KIND_LABEL, NAMESPACE, build_config_map, format_time, read_resource_version,
 };
 use model::hex::encode_hex;
 use model::newer_data::{NewerData, ReadError};
@@ -51,17 +51,6 @@ fn format_short_digest(bytes: &[u8]) -> String {
     encode_hex(&digest::digest(&digest::SHA256, bytes).as_ref()[..16])
 }
 
-fn build_config_map(name: &str, kind: &str, data: Value, version: Option<&String>) -> Value {
-    let mut object = json!({
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": name, "namespace": NAMESPACE, "labels": {KIND_LABEL: kind}},
-        "data": data,
-    });
-    set_resource_version(&mut object, version);
-    object
-}
-
 /// The object's name is the key's digest, so a key that matches it is as it was written.
 fn has_unknown_key_type(line: &str, object_name: &str) -> bool {
     let key = line.split_whitespace().nth(1).and_then(|encoded| STANDARD.decode(encoded).ok());
@@ -81,12 +70,8 @@ impl AdminObject {
             "by": self.changed_by,
             "since": format_time(self.changed_at),
         });
-        build_config_map(
-            &format_admin_object_name(&self.key_line.key),
-            ADMIN_KIND,
-            data,
-            self.resource_version.as_ref(),
-        )
+        let name = format_admin_object_name(&self.key_line.key);
+        build_config_map(&name, json!({KIND_LABEL: ADMIN_KIND}), data, self.resource_version.as_ref())
     }
 
     /// Reads a ConfigMap.
@@ -221,7 +206,8 @@ impl UserObject {
             "by": self.changed_by,
             "since": format_time(self.changed_at),
         });
-        build_config_map(&format_user_object_name(&self.name), USER_KIND, data, self.resource_version.as_ref())
+        let name = format_user_object_name(&self.name);
+        build_config_map(&name, json!({KIND_LABEL: USER_KIND}), data, self.resource_version.as_ref())
     }
 
     /// Reads a ConfigMap.
