@@ -14,22 +14,22 @@ pub const BOOT_RETRY_INTERVAL_SECONDS: u8 = 15;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// It did what was asked.
-    Success,
+    Success = 0,
     /// It failed while acting; the message says what state it left.
-    Failure,
+    Failure = 1,
     /// The command line or the settings are wrong; nothing was changed.
-    BadInput,
+    BadInput = 2,
     /// Preflight found an error; nothing was changed.
-    Preflight,
+    Preflight = 3,
     /// Stored state is damaged and can't be recreated safely.
-    Damaged,
+    Damaged = 4,
     /// A deadline passed while waiting; the message names the condition.
-    Timeout,
+    Timeout = 5,
     /// The machine was given no role yet.
-    NoRole,
+    NoRole = 6,
     /// A control plane rejected the machine or the admin, for a reason that does not pass by itself; nothing was
     /// changed.
-    Rejected,
+    Rejected = 7,
 }
 
 impl Exit {
@@ -59,16 +59,7 @@ impl Exit {
 
     /// The process's exit code.
     pub fn code(self) -> u8 {
-        match self {
-            Exit::Success => 0,
-            Exit::Failure => 1,
-            Exit::BadInput => 2,
-            Exit::Preflight => 3,
-            Exit::Damaged => 4,
-            Exit::Timeout => 5,
-            Exit::NoRole => 6,
-            Exit::Rejected => 7,
-        }
+        self as u8
     }
 }
 
