@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_json, print_text};
+use crate::cli::output::{self, build_error, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 use crate::sources;
 use crate::sys::error::HostError;
@@ -75,7 +75,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         }
         AdminCommand::List { output } => ("admin list", *output, list_admins(target, *output)),
     };
-    output::finish_command(command, output, result)
+    output::finish_command(command, output, result.map(|()| Exit::Success))
 }
 
 #[derive(Deserialize)]
@@ -89,7 +89,7 @@ fn add_admin(
     file: Option<&std::path::Path>,
     target: &Target,
     output: OutputFormat,
-) -> Result<Exit, CommandError> {
+) -> Result<(), CommandError> {
     let key = match (key, file) {
         (Some(key), _) if key.ends_with(".pub") && !key.contains(char::is_whitespace) => {
             let fix = "give the file with --key-file.";
@@ -109,12 +109,8 @@ fn add_admin(
     let request = AdminRequest::AdminAdd { key };
     request.validate()?;
     let AddedAdmin { fingerprint, added } = target.connect(RequestScope::Cluster)?.call(&request)?;
-    match output {
-        OutputFormat::Text if added => print_text(&format!("{fingerprint} can now administer the cluster\n"))?,
-        OutputFormat::Text => print_text(&format!("{fingerprint} can already administer the cluster\n"))?,
-        OutputFormat::Json => print_json(&json!({"fingerprint": fingerprint, "added": added}))?,
-    }
-    Ok(Exit::Success)
+    let text = format!("{fingerprint} can {} administer the cluster\n", if added { "now" } else { "already" });
+    print_text_or_json(output, &json!({"fingerprint": fingerprint, "added": added}), &text)
 }
 
 #[derive(Deserialize)]
@@ -123,40 +119,26 @@ struct RemovedAdmin {
     left: usize,
 }
 
-fn remove_admin(key: &str, allow_last: bool, target: &Target, output: OutputFormat) -> Result<Exit, CommandError> {
+fn remove_admin(key: &str, allow_last: bool, target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let request = AdminRequest::AdminRemove { key: key.to_owned(), allow_last };
     let RemovedAdmin { fingerprint, left } = target.connect(RequestScope::Cluster)?.call(&request)?;
-    match output {
-        OutputFormat::Text => print_text(&format!(
-            "{fingerprint} can no longer administer the cluster; {left} admins are left.\nA kubeconfig that \
-             this admin has stays valid until its certificate expires, at most 30 days after it was issued: Kubernetes can't revoke \
-             it.\n"
-        ))?,
-        OutputFormat::Json => print_json(&json!({"fingerprint": fingerprint, "left": left}))?,
-    }
-    Ok(Exit::Success)
+    let text = format!(
+        "{fingerprint} can no longer administer the cluster; {left} admins are left.\nA kubeconfig that \
+         this admin has stays valid until its certificate expires, at most 30 days after it was issued: Kubernetes can't revoke \
+         it.\n"
+    );
+    print_text_or_json(output, &json!({"fingerprint": fingerprint, "left": left}), &text)
 }
 
-fn list_admins(target: &Target, output: OutputFormat) -> Result<Exit, CommandError> {
+fn list_admins(target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let rows: Vec<AdminListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::AdminList {})?;
-    match output {
-        OutputFormat::Json => print_json(&json!(rows))?,
-        OutputFormat::Text if rows.is_empty() => {
-            print_text("There are no admins. To add one: kubeboot admin add, on a control plane\n")?;
-        }
-        OutputFormat::Text => {
-            let cells = rows.iter().map(|row| {
-                [
-                    row.fingerprint.clone(),
-                    row.kind.clone(),
-                    row.from.clone(),
-                    row.since.clone(),
-                    row.by.clone(),
-                    row.comment.clone(),
-                ]
-            });
-            print_text(&table::render_table(["FINGERPRINT", "KIND", "FROM", "SINCE", "BY", "COMMENT"], cells))?;
-        }
+    if rows.is_empty() {
+        let text = "There are no admins. To add one: kubeboot admin add, on a control plane\n";
+        return print_text_or_json(output, &rows, text);
     }
-    Ok(Exit::Success)
+    let cells = rows
+        .iter()
+        .map(|row| [&row.fingerprint, &row.kind, &row.from, &row.since, &row.by, &row.comment].map(String::clone));
+    let text = table::render_table(["FINGERPRINT", "KIND", "FROM", "SINCE", "BY", "COMMENT"], cells);
+    print_text_or_json(output, &rows, &text)
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::admin::client::output::AnswerWriter;
 use crate::admin::sink::AnswerSink;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_result};
+use crate::cli::output::{self, build_error, build_write_error, print_result};
 use crate::cli::target::{RequestScope, Target};
 use crate::etcd::offline_backup::{lies_in_folder, write_offline_backup};
 
@@ -59,10 +59,7 @@ fn save_offline_backup(args: &Args, var: &Path, target: &Target) -> Result<Exit,
         let reason = format!("{flag} can't be used with --from-var, which reads a folder of this machine");
         return Err(build_error(Exit::BadInput, summary, reason, "leave one of them out."));
     }
-    let write_error = |error: std::io::Error| {
-        let reason = format!("{} can't be written: {error}", args.out.display());
-        build_error(Exit::Failure, summary, reason, "give another file.")
-    };
+    let write_error = |error| build_write_error(summary, &args.out, error);
     let is_stdout = args.out.as_os_str() == "-";
     if !is_stdout && lies_in_folder(&args.out, var) {
         let reason = format!("{} lies in {}, which must stay unchanged", args.out.display(), var.display());
@@ -109,10 +106,7 @@ fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     let (request, is_stdout) = (build_request(false), args.out.as_os_str() == "-");
     request.validate()?;
     let connection = target.connect(RequestScope::Cluster)?;
-    let write_error = |error: std::io::Error| {
-        let reason = format!("{} can't be written: {error}", args.out.display());
-        build_error(Exit::Failure, request.failure_summary(), reason, "give another file.")
-    };
+    let write_error = |error| build_write_error(request.failure_summary(), &args.out, error);
     let file = if is_stdout { Ok(AnswerWriter::stdout()) } else { AnswerWriter::create_file(&args.out) };
     let mut download = Download(file.map_err(write_error)?, false);
     let list_admins =

@@ -12,7 +12,7 @@ use protocol::admin::key_line::collect_settings_keys;
 use serde_json::json;
 
 use crate::boot::{AddressWait, BootReporter, EffectiveConfig, check_role, download_remote_files};
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 use crate::cli::{OutputFormat, settings};
 use crate::sources;
 use crate::sys::root::SystemRoot;
@@ -97,17 +97,11 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
         Ok(None)
     };
     let role = role.map_err(|error| error.with_state(REJECTED_STATE))?;
-    match args.output {
-        OutputFormat::Json => {
-            print_json(&json!({"role": role, "settings": settings, "notes": notes}))?;
-        }
-        OutputFormat::Text => {
-            let settings: String = settings.iter().map(DescribedSetting::to_line).collect();
-            let notes: String = notes.iter().map(|note| format_note(note, ColorMode::Plain) + "\n").collect();
-            let verdict = if is_complete { describe_role(role) } else { "No errors in the parts that were checked." };
-            print_text(&format!("{settings}{notes}{verdict}\n"))?;
-        }
-    }
+    let lines: String = settings.iter().map(DescribedSetting::to_line).collect();
+    let note_lines: String = notes.iter().map(|note| format_note(note, ColorMode::Plain) + "\n").collect();
+    let verdict = if is_complete { describe_role(role) } else { "No errors in the parts that were checked." };
+    let text = format!("{lines}{note_lines}{verdict}\n");
+    print_text_or_json(args.output, &json!({"role": role, "settings": settings, "notes": notes}), &text)?;
     Ok(if role.is_some() || !is_complete { Exit::Success } else { Exit::NoRole })
 }
 

@@ -6,7 +6,7 @@ use model::exit::{CommandError, Exit};
 use protocol::admin::{AdminRequest, user};
 use serde_json::json;
 
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, issued_kubeconfig, token};
 
@@ -32,28 +32,26 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    output::finish_command("kubeconfig", args.output, create_kubeconfig(args, target))
+    output::finish_command("kubeconfig", args.output, create_kubeconfig(args, target).map(|()| Exit::Success))
 }
 
-fn create_kubeconfig(args: &Args, target: &Target) -> Result<Exit, CommandError> {
+fn create_kubeconfig(args: &Args, target: &Target) -> Result<(), CommandError> {
     let connection = target.connect(RequestScope::Cluster)?;
     let request = |certificate_request| AdminRequest::Kubeconfig { certificate_request, ttl: args.ttl };
     let kubeconfig =
         issued_kubeconfig::request_kubeconfig(connection, &args.server, &user::describe_admin_csr(), request)?;
     kubeconfig.save(args.out.as_deref())?;
-    let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(Exit::Success) };
+    let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(()) };
     let issued = &kubeconfig.issued;
-    match args.output {
-        OutputFormat::Text => print_text(&format!(
-            "{path}: {} until {}, with a context for each address of the API ({})\n",
-            issued.user,
-            issued.expires,
-            issued.servers.len()
-        ))?,
-        OutputFormat::Json => print_json(&json!({
-            "kubeconfig": path, "user": issued.user, "expires": issued.expires, "servers": issued.servers,
-            "notes": issued.notes,
-        }))?,
-    }
-    Ok(Exit::Success)
+    let text = format!(
+        "{path}: {} until {}, with a context for each address of the API ({})\n",
+        issued.user,
+        issued.expires,
+        issued.servers.len()
+    );
+    let answer = json!({
+        "kubeconfig": path, "user": issued.user, "expires": issued.expires, "servers": issued.servers,
+        "notes": issued.notes,
+    });
+    print_text_or_json(args.output, &answer, &text)
 }

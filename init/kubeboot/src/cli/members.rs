@@ -4,10 +4,9 @@ use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
 use protocol::mesh::text::render_members;
 use protocol::mesh::view::MeshView;
-use serde_json::json;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 
 #[derive(Debug, clap::Args)]
@@ -28,9 +27,5 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 
 fn print_members(output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {
     let view: MeshView = target.connect(RequestScope::Machine)?.call(&AdminRequest::Members {})?;
-    match output {
-        OutputFormat::Text => print_text(&render_members(&view))?,
-        OutputFormat::Json => print_json(&json!(view))?,
-    }
-    Ok(Exit::Success)
+    print_text_or_json(output, &view, &render_members(&view)).map(|()| Exit::Success)
 }

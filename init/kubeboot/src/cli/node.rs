@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::admin::client::output::LineSink;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 
 #[derive(Debug, clap::Args)]
@@ -134,11 +134,9 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         NodeCommand::Reboot(args) => maintain_node(NodeAction::Reboot, args, target),
         NodeCommand::Shutdown(args) => maintain_node(NodeAction::Shutdown, args, target),
         NodeCommand::Remove(args) => output::finish_command("node remove", args.output, remove_node(args, target)),
-        NodeCommand::FreeName { name, output } => output::finish_command(
-            "node free-name",
-            *output,
-            free_node_name(name, *output, target).map(|()| Exit::Success),
-        ),
+        NodeCommand::FreeName { name, output } => {
+            output::finish_command("node free-name", *output, free_node_name(name, *output, target))
+        }
     }
 }
 
@@ -169,14 +167,11 @@ fn warn_of_losses(target: &Target, name: &str, action: NodeAction, timeout: Opti
     Ok(())
 }
 
-fn free_node_name(name: &str, output: OutputFormat, target: &Target) -> Result<(), CommandError> {
+fn free_node_name(name: &str, output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {
     let request = AdminRequest::NodeFreeName { name: name.to_owned() };
     request.validate()?;
     let answer: Value = target.connect(RequestScope::Cluster)?.call(&request)?;
-    match output {
-        OutputFormat::Text => print_text(&format!("A new machine may have the name {name}\n")),
-        OutputFormat::Json => print_json(&answer),
-    }
+    print_text_or_json(output, &answer, &format!("A new machine may have the name {name}\n")).map(|()| Exit::Success)
 }
 
 fn remove_node(args: &RemoveArgs, target: &Target) -> Result<Exit, CommandError> {
@@ -203,9 +198,6 @@ fn remove_node(args: &RemoveArgs, target: &Target) -> Result<Exit, CommandError>
         Ok(())
     });
     let exit = target.connect(RequestScope::Cluster)?.stream(&request, &mut sink)?;
-    match args.output {
-        OutputFormat::Text => print_text(&format_follow_up(&args.name, &steps))?,
-        OutputFormat::Json => print_json(&build_report(&args.name, &steps))?,
-    }
+    print_text_or_json(args.output, &build_report(&args.name, &steps), &format_follow_up(&args.name, &steps))?;
     Ok(exit)
 }

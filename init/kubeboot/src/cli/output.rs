@@ -1,7 +1,7 @@
 //! The output of commands, for people or as JSON, and how commands end.
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use model::console_text::ColorMode;
 use model::exit::{CommandError, Exit};
@@ -28,6 +28,11 @@ pub fn finish_command(command: &str, output: OutputFormat, result: Result<Exit, 
 /// Returns the error of a command that changed nothing.
 pub fn build_error(exit: Exit, summary: &str, reason: impl ToString, fix: &str) -> CommandError {
     CommandError::new(exit, summary, reason, fix)
+}
+
+/// Returns the error for a file that the user named for the output.
+pub fn build_write_error(summary: &str, file: &Path, error: std::io::Error) -> CommandError {
+    build_error(Exit::Failure, summary, format!("{} can't be written: {error}", file.display()), "give another file.")
 }
 
 /// Parses seconds, or a number with a unit.
@@ -70,8 +75,13 @@ pub fn print_text(text: &str) -> Result<(), CommandError> {
 
 /// Prints a result as JSON, or its text without the control characters that a compromised node could put there.
 pub fn print_result(output: OutputFormat, value: &impl serde::Serialize, text: &str) -> Result<(), CommandError> {
+    print_text_or_json(output, value, &sanitize_lines(text))
+}
+
+/// Prints a result as JSON, or its text as it is.
+pub fn print_text_or_json(output: OutputFormat, value: &impl serde::Serialize, text: &str) -> Result<(), CommandError> {
     match output {
-        OutputFormat::Text => print_text(&sanitize_lines(text)),
+        OutputFormat::Text => print_text(text),
         OutputFormat::Json => print_json(&json!(value)),
     }
 }

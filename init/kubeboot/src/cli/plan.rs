@@ -12,7 +12,7 @@ use crate::boot::{
 };
 use crate::cli::OutputFormat;
 use crate::cli::inspection::inspect_node;
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 use crate::cli::target::Target;
 use crate::sys::root::SystemRoot;
 
@@ -46,11 +46,8 @@ fn print_plan(output: OutputFormat) -> Result<Exit, CommandError> {
         };
         return Err(CommandError { exit: Exit::NoRole, report });
     };
-    match output {
-        OutputFormat::Text => print_text(&format_plan(&steps, &rendered))?,
-        OutputFormat::Json => print_json(&json!({"steps": steps, "rendered": rendered}))?,
-    }
-    Ok(Exit::Success)
+    let text = format_plan(&steps, &rendered);
+    print_text_or_json(output, &json!({"steps": steps, "rendered": rendered}), &text).map(|()| Exit::Success)
 }
 
 /// The steps, and the paths of the files that every boot renders.

@@ -7,7 +7,7 @@ use protocol::admin::AdminRequest;
 
 use crate::admin::client::output::AnswerWriter;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_text};
+use crate::cli::output::{self, build_write_error, print_text};
 use crate::cli::target::{RequestScope, Target};
 
 #[derive(Debug, clap::Args)]
@@ -29,12 +29,9 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 fn create_bundle(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     let connection = target.connect(RequestScope::Machine)?;
     if args.out == Path::new("-") {
-        return connection.print_raw(&AdminRequest::SupportBundle {});
+        return connection.stream(&AdminRequest::SupportBundle {}, &mut AnswerWriter::stdout());
     }
-    let write_error = |error: std::io::Error| {
-        let reason = format!("{} can't be written: {error}", args.out.display());
-        build_error(Exit::Failure, "No support bundle was created", reason, "give another file.")
-    };
+    let write_error = |error| build_write_error("No support bundle was created", &args.out, error);
     let mut file = AnswerWriter::create_file(&args.out).map_err(write_error)?;
     let exit = connection.stream(&AdminRequest::SupportBundle {}, &mut file)?;
     file.commit().map_err(write_error)?;

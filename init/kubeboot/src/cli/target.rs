@@ -243,11 +243,6 @@ impl Connection {
         self.stream(request, &mut SanitizedSink::new(AnswerWriter::stdout()))
     }
 
-    /// Sends the request and writes the answer to standard output unchanged, for binary data.
-    pub fn print_raw(self, request: &AdminRequest) -> Result<Exit, CommandError> {
-        self.stream(request, &mut AnswerWriter::stdout())
-    }
-
     /// Sends the request and parses the answer as JSON.
     pub fn call<T: DeserializeOwned>(self, request: &AdminRequest) -> Result<T, CommandError> {
         let mut answer = Vec::new();

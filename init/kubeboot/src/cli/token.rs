@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, ArgumentError, build_error, print_json, print_text};
+use crate::cli::output::{self, ArgumentError, build_error, print_json, print_text, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 use crate::machine::console::{self, Console};
 use crate::sources;
@@ -183,10 +183,7 @@ fn read_token(file: &Path) -> Result<Token, CommandError> {
 
 fn inspect_token(file: &Path, output: OutputFormat) -> Result<(), CommandError> {
     let description = tokens::describe_token(&read_token(file)?);
-    match output {
-        OutputFormat::Text => print_text(&description.render()),
-        OutputFormat::Json => print_json(&json!(description)),
-    }
+    print_text_or_json(output, &description, &description.render())
 }
 
 /// A control plane's answer after it recorded a token.
@@ -259,22 +256,15 @@ fn list_tokens(target: &Target, output: OutputFormat) -> Result<(), CommandError
     for reason in damaged {
         eprintln!("kubeboot: {}", model::console_text::replace_control_characters(&reason));
     }
-    match output {
-        OutputFormat::Text => print_text(&tokens::render_token_table(&rows)),
-        OutputFormat::Json => print_json(&json!(rows)),
-    }
+    print_text_or_json(output, &rows, &tokens::render_token_table(&rows))
 }
 
 fn revoke_token(target: &Target, id: &str, output: OutputFormat) -> Result<(), CommandError> {
     let id =
         parse_token_id(id).map_err(|(reason, fix)| build_error(Exit::BadInput, "No token was revoked", reason, fix))?;
     let _: Value = target.connect(RequestScope::Cluster)?.call(&AdminRequest::TokenRevoke { id: id.to_owned() })?;
-    match output {
-        OutputFormat::Text => {
-            print_text("The token admits no more machines. Machines that already joined with it stay in the cluster\n")
-        }
-        OutputFormat::Json => print_json(&json!({"revoked": id})),
-    }
+    let text = "The token admits no more machines. Machines that already joined with it stay in the cluster\n";
+    print_text_or_json(output, &json!({"revoked": id}), text)
 }
 
 /// Parses a token's ID, which may also be given as the name of its object.

@@ -11,7 +11,7 @@ use protocol::admin::objects::UserListEntry;
 use protocol::admin::user::{UserRevocation, UserRole, UserSpec};
 use serde_json::json;
 
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, issued_kubeconfig, token};
 
@@ -87,10 +87,10 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         UserCommand::List { output } => ("user list", *output, list_users(target, *output)),
         UserCommand::Revoke { name, output } => ("user revoke", *output, revoke_user(name, target, *output)),
     };
-    output::finish_command(command, output, result)
+    output::finish_command(command, output, result.map(|()| Exit::Success))
 }
 
-fn create_user(args: &CreateArgs, target: &Target) -> Result<Exit, CommandError> {
+fn create_user(args: &CreateArgs, target: &Target) -> Result<(), CommandError> {
     let user = UserSpec {
         name: args.name.clone(),
         groups: args.groups.clone(),
@@ -107,55 +107,44 @@ fn create_user(args: &CreateArgs, target: &Target) -> Result<Exit, CommandError>
             AdminRequest::UserCreate { user, certificate_request }
         })?;
     kubeconfig.save(args.out.as_deref())?;
-    let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(Exit::Success) };
+    let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(()) };
     let issued = &kubeconfig.issued;
     let scope = args.namespace.as_ref().map_or("the cluster".to_owned(), |namespace| format!("namespace {namespace}"));
-    match args.output {
-        OutputFormat::Text => print_text(&format!(
-            "{path}: {} may {} {scope} until {}; it has a context for each control plane ({})\n",
-            issued.user,
-            args.role,
-            issued.expires,
-            issued.servers.len()
-        ))?,
-        OutputFormat::Json => print_json(&json!({
-            "kubeconfig": path, "user": issued.user, "groups": args.groups, "role": args.role,
-            "namespace": args.namespace, "expires": issued.expires, "servers": issued.servers, "notes": issued.notes,
-        }))?,
-    }
-    Ok(Exit::Success)
+    let text = format!(
+        "{path}: {} may {} {scope} until {}; it has a context for each control plane ({})\n",
+        issued.user,
+        args.role,
+        issued.expires,
+        issued.servers.len()
+    );
+    let answer = json!({
+        "kubeconfig": path, "user": issued.user, "groups": args.groups, "role": args.role,
+        "namespace": args.namespace, "expires": issued.expires, "servers": issued.servers, "notes": issued.notes,
+    });
+    print_text_or_json(args.output, &answer, &text)
 }
 
-fn list_users(target: &Target, output: OutputFormat) -> Result<Exit, CommandError> {
+fn list_users(target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let rows: Vec<UserListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::UserList {})?;
-    match output {
-        OutputFormat::Json => print_json(&json!(rows))?,
-        OutputFormat::Text if rows.is_empty() => {
-            print_text("There are no users. To create one: kubeboot user create\n")?
-        }
-        OutputFormat::Text => {
-            let cells = rows.iter().map(|row| {
-                let role = match (&row.namespace, row.revoked) {
-                    (_, true) => "revoked".to_owned(),
-                    (None, _) => row.role.to_string(),
-                    (Some(namespace), _) => format!("{} in {namespace}", row.role),
-                };
-                let expires = if row.expired { "expired".to_owned() } else { row.expires.clone() };
-                [row.name.clone(), role, expires, row.by.clone(), row.groups.join(" ")]
-            });
-            print_text(&table::render_table(["NAME", "ROLE", "CERTIFICATE UNTIL", "BY", "GROUPS"], cells))?;
-        }
+    if rows.is_empty() {
+        return print_text_or_json(output, &rows, "There are no users. To create one: kubeboot user create\n");
     }
-    Ok(Exit::Success)
+    let cells = rows.iter().map(|row| {
+        let role = match (&row.namespace, row.revoked) {
+            (_, true) => "revoked".to_owned(),
+            (None, _) => row.role.to_string(),
+            (Some(namespace), _) => format!("{} in {namespace}", row.role),
+        };
+        let expires = if row.expired { "expired".to_owned() } else { row.expires.clone() };
+        [row.name.clone(), role, expires, row.by.clone(), row.groups.join(" ")]
+    });
+    let text = table::render_table(["NAME", "ROLE", "CERTIFICATE UNTIL", "BY", "GROUPS"], cells);
+    print_text_or_json(output, &rows, &text)
 }
 
-fn revoke_user(name: &str, target: &Target, output: OutputFormat) -> Result<Exit, CommandError> {
+fn revoke_user(name: &str, target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let request = AdminRequest::UserRevoke { name: name.to_owned() };
     request.validate()?;
     let revoked: UserRevocation = target.connect(RequestScope::Cluster)?.call(&request)?;
-    match output {
-        OutputFormat::Text => print_text(&revoked.to_text())?,
-        OutputFormat::Json => print_json(&json!(revoked))?,
-    }
-    Ok(Exit::Success)
+    print_text_or_json(output, &revoked, &revoked.to_text())
 }

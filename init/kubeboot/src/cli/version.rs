@@ -4,7 +4,7 @@ use model::exit::Exit;
 use serde_json::json;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, print_json, print_text};
+use crate::cli::output::{self, print_text_or_json};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  kubeboot version\n  kubeboot version --output json\n\n\
@@ -17,9 +17,6 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Exit {
     let version = env!("CARGO_PKG_VERSION");
-    let printed = match args.output {
-        OutputFormat::Text => print_text(&format!("kubeboot {version}\n")),
-        OutputFormat::Json => print_json(&json!({"version": version})),
-    };
+    let printed = print_text_or_json(args.output, &json!({"version": version}), &format!("kubeboot {version}\n"));
     output::finish_command("version", args.output, printed.map(|()| Exit::Success))
 }
