@@ -13,11 +13,13 @@ pub trait AnswerSink {
     /// # Errors
     /// [`AbortError::OutputClosed`].
     fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError>;
-    /// Notes that the request is still being worked on.
+    /// Notes that the request is still being worked on. Only a sink that sends the answer on has anybody to tell.
     ///
     /// # Errors
     /// [`AbortError`]: the work has to stop.
-    fn keep_alive(&mut self) -> Result<(), AbortError>;
+    fn keep_alive(&mut self) -> Result<(), AbortError> {
+        Ok(())
+    }
 
     /// Reads a part of the file that the sender of the request offers.
     fn read_upload(&mut self, _offset: u64, _buffer: &mut [u8]) -> io::Result<()> {
@@ -29,10 +31,6 @@ pub trait AnswerSink {
 impl AnswerSink for Vec<u8> {
     fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError> {
         self.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
         Ok(())
     }
 }

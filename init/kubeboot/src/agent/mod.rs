@@ -64,11 +64,8 @@ const MAX_STARTUP_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long the node's other services wait for the node to be Ready.
 const NODE_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
 /// Runs the agent until a signal ends it, or an error that a retry can't fix.
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     let root = SystemRoot::host();
     let mut events = EventWriter::open(&root);
     let Err(error) = Agent::new(&root).and_then(|mut agent| agent.run(&mut events));

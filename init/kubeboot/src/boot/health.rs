@@ -46,9 +46,6 @@ const FREQUENT_CHECKS_PERIOD: Duration = Duration::from_secs(300);
 /// How often the console repeats what the command is waiting for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
 /// The contents of `health.json`.
 #[derive(Debug, Serialize)]
 struct HealthFile<'a> {
@@ -57,7 +54,7 @@ struct HealthFile<'a> {
     checks: &'a [HealthCheckResult],
 }
 
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     let root = SystemRoot::host();
     let mut events = EventWriter::open(&root);
     match wait_until_healthy(&root, &mut events) {

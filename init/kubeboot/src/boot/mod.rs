@@ -47,14 +47,11 @@ use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, systemd};
 use crate::{discovery, node, sources};
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a founder listens for an existing cluster of its seed.
 const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     let root = SystemRoot::host();
     let mut reporter = BootReporter::open_for_retry(&root, "boot");
     match set_up_node(&root, &mut reporter) {

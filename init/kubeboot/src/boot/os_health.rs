@@ -14,10 +14,7 @@ use crate::sys::{files, systemd};
 /// The check writes, syncs and removes this file.
 const PROBE_FILE: &str = "/var/lib/kubeboot/.os-health";
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     match check_os(&SystemRoot::host()) {
         Ok(()) => Exit::Success,
         Err(error) => {

@@ -93,10 +93,6 @@ impl AnswerSink for Download {
         self.1 = true;
         self.0.write_part(part)
     }
-
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
-        self.0.keep_alive()
-    }
 }
 
 fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {

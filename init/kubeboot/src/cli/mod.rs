@@ -73,25 +73,25 @@ enum Command {
 enum LocalCommand {
     /// Configure this machine as the node that its settings describe
     #[command(hide = true)]
-    Boot(boot::Args),
+    Boot,
     /// In the initrd: mount /var, make /etc writable for this boot, and set the machine ID
     #[command(hide = true)]
     Initrd(initrd::Args),
     /// In the installer's initrd: write the image to a disk
     #[command(hide = true)]
-    Installer(crate::installer::Args),
+    Installer,
     /// Reconcile add-ons, labels and certificates
     #[command(hide = true)]
-    Agent(agent::Args),
+    Agent,
     /// Forward this machine's API connections to an API server that answers
     #[command(hide = true)]
     Balancer(balancer::Args),
     /// Wait until every health check of the release passes
     #[command(hide = true)]
-    Health(health::Args),
+    Health,
     /// Check whether the OS image works: kubeboot runs and /var is writable
     #[command(hide = true)]
-    OsHealth(os_health::Args),
+    OsHealth,
     /// Print VMware's guestinfo for the boot
     #[command(hide = true)]
     Guestinfo,
@@ -103,7 +103,7 @@ enum LocalCommand {
     Join(join::Args),
     /// On the console of a machine without a role: explain what to do, and offer to do it
     #[command(hide = true)]
-    Prompt(prompt::Args),
+    Prompt,
     /// Lead this machine's upgrades and rollbacks
     #[command(hide = true)]
     Supervise(crate::supervisor::Args),
@@ -127,7 +127,7 @@ enum LocalCommand {
     Man(man::Args),
     /// Choose the release to boot, check it, and mount it
     #[command(hide = true)]
-    Slot(slot::Args),
+    Slot,
     /// Import kubeboot's own image into containerd, or the archives of a volume
     #[command(hide = true)]
     Images(images::Args),
@@ -318,17 +318,17 @@ pub fn main() -> std::process::ExitCode {
     };
     match command_line.command {
         Command::Local(
-            LocalCommand::Agent(_)
+            LocalCommand::Agent
             | LocalCommand::Balancer(_)
-            | LocalCommand::Health(_)
+            | LocalCommand::Health
             | LocalCommand::Images(_)
             | LocalCommand::Initrd(_)
-            | LocalCommand::Installer(_)
-            | LocalCommand::OsHealth(_)
+            | LocalCommand::Installer
+            | LocalCommand::OsHealth
             | LocalCommand::Guestinfo
             | LocalCommand::Supervise(_)
             | LocalCommand::Reconfigure(_)
-            | LocalCommand::Slot(_),
+            | LocalCommand::Slot,
         ) => log::start_service_log(),
         _ => log::start_command_log(),
     }
@@ -367,13 +367,13 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
 
 fn run_local_command(command: LocalCommand) -> Exit {
     match command {
-        LocalCommand::Boot(args) => boot::run(&args),
+        LocalCommand::Boot => boot::run(),
         LocalCommand::Initrd(args) => initrd::run(&args),
-        LocalCommand::Installer(args) => crate::installer::run(&args),
+        LocalCommand::Installer => crate::installer::run(),
         LocalCommand::Check(args) => check::run(&args),
         LocalCommand::Init(args) => init::run(&args),
         LocalCommand::Join(args) => join::run(&args),
-        LocalCommand::Prompt(args) => prompt::run(&args),
+        LocalCommand::Prompt => prompt::run(),
         LocalCommand::Supervise(args) => crate::supervisor::run(&args),
         LocalCommand::Reconfigure(args) => crate::reconfigure::run(&args),
         LocalCommand::Render(args) => render::run(&args),
@@ -381,12 +381,12 @@ fn run_local_command(command: LocalCommand) -> Exit {
         LocalCommand::Version(args) => version::run(&args),
         LocalCommand::Completion(args) => completion::run(&args),
         LocalCommand::Man(args) => man::run(&args),
-        LocalCommand::Slot(args) => slot::run(&args),
+        LocalCommand::Slot => slot::run(),
         LocalCommand::Images(args) => images::run(&args),
-        LocalCommand::Agent(args) => agent::run(&args),
+        LocalCommand::Agent => agent::run(),
         LocalCommand::Balancer(args) => balancer::run(&args),
-        LocalCommand::Health(args) => health::run(&args),
-        LocalCommand::OsHealth(args) => os_health::run(&args),
+        LocalCommand::Health => health::run(),
+        LocalCommand::OsHealth => os_health::run(),
         LocalCommand::Guestinfo => guestinfo::run(),
     }
 }

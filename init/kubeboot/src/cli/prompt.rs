@@ -37,9 +37,6 @@ const INTERRUPTED_NOTE: &str = "This continues an interrupted init. The cluster 
 const CONFIGURED_TOKEN_NOTE: &str = "No tokens were generated, because this machine's settings have a token. \
     If that is a seed, get its tokens on your own computer: kubeboot token generate --from FILE";
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
 /// What the prompts of all consoles share. A command holds the lock, so only one runs at a time.
 #[derive(Default)]
 struct PromptState {
@@ -64,7 +61,7 @@ fn lock_state(state: &Mutex<PromptState>) -> MutexGuard<'_, PromptState> {
 }
 
 /// Runs until the machine is a node. It has nothing else to do before, so there is no deadline.
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     let (root, shared) = (SystemRoot::host(), Arc::default());
     let is_node = || files::exists(&root.path(paths::PINNED_SETTINGS));
     let is_asking = !is_node() && lock_state(&shared).needs_role(&root);

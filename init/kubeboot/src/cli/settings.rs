@@ -157,10 +157,6 @@ impl AnswerSink for TextUpload<'_> {
         self.answer.write_part(bytes)
     }
 
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
-        Ok(())
-    }
-
     fn read_upload(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         io::Read::read_exact(&mut self.text.get(offset as usize..).unwrap_or_default(), buffer)
     }

@@ -40,9 +40,6 @@ const MAX_ATTEMPTS: u32 = 3;
 const RETURN_HINT: &str =
     "If the installer comes back instead, remove its medium, or put the disk first in the boot order";
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
 /// Whether a person has taken over. Whoever holds the lock may write to a disk.
 type Takeover = Arc<Mutex<bool>>;
 
@@ -65,7 +62,7 @@ enum Outcome {
 }
 
 /// Runs until the machine reboots. It has nothing else to do, so there is no deadline.
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     let (root, takeover) = (SystemRoot::host(), Takeover::default());
     let mut console = Console::open(&root);
     console.print(|colors| console_text::format_note("kubeboot's installer looks for disks", colors));

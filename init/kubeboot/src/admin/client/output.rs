@@ -35,10 +35,6 @@ impl<F: FnMut(&str) -> io::Result<()>> AnswerSink for LineSink<F> {
         }
         if self.buffer.len() > MAX_LINE_LENGTH { Err(AbortError::OutputClosed) } else { Ok(()) }
     }
-
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
-        Ok(())
-    }
 }
 
 /// Writes an answer as it arrives, to standard output or to a file. The file appears under its name only when it
@@ -100,10 +96,6 @@ impl Drop for AnswerWriter {
 impl AnswerSink for AnswerWriter {
     fn write_part(&mut self, bytes: &[u8]) -> Result<(), AbortError> {
         self.writer.write_all(bytes).and_then(|()| self.writer.flush()).map_err(|_| AbortError::OutputClosed)
-    }
-
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
-        Ok(())
     }
 }
 

@@ -25,10 +25,7 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files};
 
-#[derive(Debug, clap::Args)]
-pub struct Args {}
-
-pub fn run(_: &Args) -> Exit {
+pub fn run() -> Exit {
     let root = SystemRoot::host();
     if mounts::is_mount_point(&root.path(paths::RELEASE_MOUNT)) && files::exists(&root.path(paths::ACTIVE_RELEASE)) {
         info!("A release is already mounted; nothing was changed.");

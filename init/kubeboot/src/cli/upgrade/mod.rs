@@ -235,10 +235,6 @@ impl<S: AnswerSink> AnswerSink for UploadingSink<S> {
         self.lines.write_part(bytes)
     }
 
-    fn keep_alive(&mut self) -> Result<(), AbortError> {
-        Ok(())
-    }
-
     fn read_upload(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.file.as_mut().ok_or(io::ErrorKind::NotFound)?.read_range(offset, buffer)
     }
