@@ -2,7 +2,7 @@
 
 use model::cluster_records::objects::{ConfigMapData, NAMESPACE};
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::api_client::{ApiError, RenewableApiClient};
 use crate::sys::error::HostError;
@@ -21,6 +21,21 @@ pub trait ConfigMapApi: Send + Sync {
     /// # Errors
     /// The request failed.
     fn send_request(&self, request: &ApiRequest) -> Result<ApiResponse, HostError>;
+
+    /// Returns the ConfigMap with this name, if there is one.
+    fn find_object(&self, name: &str) -> Result<Option<Value>, HostError> {
+        match self.send_request(&ApiRequest::Get(name.to_owned()))? {
+            ApiResponse::Object(object) => Ok(object),
+            _ => Ok(None),
+        }
+    }
+
+    fn list_by_label(&self, label: &'static str, value: &str) -> Result<Vec<Value>, HostError> {
+        match self.send_request(&ApiRequest::ListByLabel(label, value.to_owned()))? {
+            ApiResponse::List(list) => Ok(list),
+            _ => Ok(Vec::new()),
+        }
+    }
 }
 
 impl RenewableApiClient {
@@ -47,10 +62,7 @@ impl ConfigMapApi for RenewableApiClient {
 
         let result = match request {
             ApiRequest::Get(name) => {
-                return api
-                    .get_optional(&build_config_map_path(name))
-                    .map(ApiResponse::Object)
-                    .map_err(HostError::from);
+                return Ok(ApiResponse::Object(api.get_optional(&build_config_map_path(name))?));
             }
             ApiRequest::ListByLabel(label, value) => {
                 let selector = format!("{}%3D{value}", label.replace('/', "%2F"));

@@ -487,7 +487,8 @@ fn build_group_path(version: &str) -> String {
     if version.contains('/') { format!("/apis/{version}") } else { format!("/api/{version}") }
 }
 
-fn not_found_to_none<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
+/// Turns the status 404 into none.
+pub fn not_found_to_none<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.status() == Some(404) => Ok(None),
@@ -572,6 +573,11 @@ fn read_inline_or_file(
 /// The request fails.
 pub fn fetch_api_servers(api: &ApiClient) -> Result<Option<ApiEndpoints>, ApiError> {
     api.read(API_SERVERS_PATH).map(|slice| ApiEndpoints::from_endpoint_slice(&slice))
+}
+
+/// Like [`fetch_api_servers`], but accepts that an API server that has just started has not published its address yet.
+pub fn list_published_servers(api: &ApiClient) -> Result<Vec<SocketAddr>, ApiError> {
+    Ok(not_found_to_none(fetch_api_servers(api))?.flatten().map(|record| record.servers).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use model::settings::programs::merge_values;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::api_client::{ApiClient, ApiError};
+use crate::api_client::{ApiClient, ApiError, not_found_to_none};
 use crate::sys::error::{Context, HostError};
 use crate::sys::{clock, systemd, wait};
 
@@ -117,12 +117,9 @@ fn apply_object(api: &ApiClient, object: &Value, patience: Duration) -> Result<V
 
 /// Returns the path and the present state of an object, if it exists.
 pub fn find_object<T: DeserializeOwned>(api: &ApiClient, object: &Value) -> Result<Option<(String, T)>, ApiError> {
-    match api.object_path(object) {
-        // The API server does not know the kind: deleting its CustomResourceDefinition deleted the object too.
-        Err(error) if error.status() == Some(404) => Ok(None),
-        Err(error) => Err(error),
-        Ok(path) => Ok(api.read_optional(&path)?.map(|existing| (path, existing))),
-    }
+    // The API server may not know the kind: deleting its CustomResourceDefinition deleted the object too.
+    let Some(path) = not_found_to_none(api.object_path(object))? else { return Ok(None) };
+    Ok(api.read_optional(&path)?.map(|existing| (path, existing)))
 }
 
 #[cfg(test)]

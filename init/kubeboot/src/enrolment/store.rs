@@ -52,7 +52,7 @@ impl EnrolmentStore {
         let with_key = self.list_nodes_by_label(objects::NODE_KEY_LABEL, &objects::format_key_label(node_key))?;
         let with_address =
             self.list_nodes_by_label(objects::ADDRESS_LABEL, &objects::format_address_label(*address))?;
-        let key_removed = self.find_object(&objects::format_removal_object_name(node_key))?.is_some();
+        let key_removed = self.config_maps.find_object(&objects::format_removal_object_name(node_key))?.is_some();
         let holder = objects::format_token_holder(node_key, name);
         let token = match token_id {
             Some(id) => self.find_token(id)?.map(|token| token.record_for(Some(&holder))),
@@ -76,11 +76,8 @@ impl EnrolmentStore {
 
     /// Returns until when a name is reserved because a removed worker had it.
     fn find_name_reservation(&self, name: &str) -> Result<Option<UnixSeconds>, HostError> {
-        Ok(self
-            .list_by_label(objects::RESERVED_NAME_LABEL, name)?
-            .iter()
-            .filter_map(objects::read_reservation_end)
-            .max())
+        let removals = self.config_maps.list_by_label(objects::RESERVED_NAME_LABEL, name)?;
+        Ok(removals.iter().filter_map(objects::read_reservation_end).max())
     }
 
     /// Ends the reservation of a removed worker's name. Returns false if the name was not reserved.
@@ -88,7 +85,7 @@ impl EnrolmentStore {
     /// # Errors
     /// A request failed, or the removal was changed at the same time.
     pub fn free_name(&self, name: &str) -> Result<bool, HostError> {
-        let removals = self.list_by_label(objects::RESERVED_NAME_LABEL, name)?;
+        let removals = self.config_maps.list_by_label(objects::RESERVED_NAME_LABEL, name)?;
         for mut removal in removals.iter().cloned() {
             if let Some(labels) = removal.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
                 labels.remove(objects::RESERVED_NAME_LABEL);
@@ -131,11 +128,8 @@ impl EnrolmentStore {
     /// # Errors
     /// A request failed or the object is damaged.
     pub fn find_node(&self, name: &str) -> Result<Option<NodeObject>, HostError> {
-        self.find_object(&objects::format_node_object_name(name))?
-            .as_ref()
-            .map(NodeObject::from_json)
-            .transpose()
-            .map_err(HostError::unexpected)
+        let object = self.config_maps.find_object(&objects::format_node_object_name(name))?;
+        object.as_ref().map(NodeObject::from_json).transpose().map_err(HostError::unexpected)
     }
 
     /// Records a node that needed no token: the founder.
@@ -210,7 +204,7 @@ impl EnrolmentStore {
 
     /// Returns the token with this id. A damaged token admits nobody, and is reported.
     fn find_token(&self, id: &[u8; SECRET_LENGTH]) -> Result<Option<TokenObject>, HostError> {
-        let object = self.find_object(&objects::format_token_object_name(id))?;
+        let object = self.config_maps.find_object(&objects::format_token_object_name(id))?;
         Ok(object.and_then(|object| match TokenObject::from_json(&object) {
             Ok(token) => Some(token),
             Err(error) => {
@@ -226,7 +220,7 @@ impl EnrolmentStore {
     /// # Errors
     /// The request failed.
     pub fn list_tokens(&self, damaged: &mut Vec<String>) -> Result<Vec<TokenObject>, HostError> {
-        let tokens = self.list_by_label(objects::KIND_LABEL, objects::TOKEN_KIND)?;
+        let tokens = self.config_maps.list_by_label(objects::KIND_LABEL, objects::TOKEN_KIND)?;
         Ok(tokens
             .iter()
             .filter_map(|object| TokenObject::from_json(object).map_err(|reason| damaged.push(reason.to_string())).ok())
@@ -238,7 +232,7 @@ impl EnrolmentStore {
     /// # Errors
     /// The request failed.
     pub fn list_nodes(&self, damaged: &mut Vec<String>) -> Result<Vec<NodeObject>, HostError> {
-        let nodes = self.list_by_label(objects::KIND_LABEL, objects::NODE_KIND)?;
+        let nodes = self.config_maps.list_by_label(objects::KIND_LABEL, objects::NODE_KIND)?;
         Ok(nodes
             .iter()
             .filter_map(|object| NodeObject::from_json(object).map_err(|reason| damaged.push(reason.to_string())).ok())
@@ -291,7 +285,7 @@ impl EnrolmentStore {
 
     fn delete_object(&self, name: &str) -> Result<bool, HostError> {
         for _ in 0..MAX_API_REQUESTS {
-            let Some(object) = self.find_object(name)? else { return Ok(false) };
+            let Some(object) = self.config_maps.find_object(name)? else { return Ok(false) };
             let resource_version = objects::read_resource_version(&object).unwrap_or_default();
             if let ApiResponse::Changed(_) =
                 self.config_maps.send_request(&ApiRequest::Delete { name: name.to_owned(), resource_version })?
@@ -305,23 +299,7 @@ impl EnrolmentStore {
     }
 
     fn list_nodes_by_label(&self, label: &'static str, value: &str) -> Result<Vec<NodeObject>, HostError> {
-        self.list_by_label(label, value)?
-            .iter()
-            .map(|object| NodeObject::from_json(object).map_err(HostError::unexpected))
-            .collect()
-    }
-
-    fn list_by_label(&self, label: &'static str, value: &str) -> Result<Vec<Value>, HostError> {
-        match self.config_maps.send_request(&ApiRequest::ListByLabel(label, value.to_owned()))? {
-            ApiResponse::List(list) => Ok(list),
-            _ => Ok(Vec::new()),
-        }
-    }
-
-    fn find_object(&self, name: &str) -> Result<Option<Value>, HostError> {
-        match self.config_maps.send_request(&ApiRequest::Get(name.to_owned()))? {
-            ApiResponse::Object(object) => Ok(object),
-            _ => Ok(None),
-        }
+        let objects = self.config_maps.list_by_label(label, value)?;
+        objects.iter().map(|object| NodeObject::from_json(object).map_err(HostError::unexpected)).collect()
     }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tracing::warn;
 
 use crate::api_client::config_maps::ConfigMapApi;
-use crate::api_client::{RenewableApiClient, fetch_api_servers};
+use crate::api_client::{RenewableApiClient, list_published_servers};
 use crate::sys::error::HostError;
 
 /// Maximum number of attempts to change an object while others change it too.
@@ -65,12 +65,7 @@ impl ClusterApi for RenewableApiClient {
     }
 
     fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
-        match fetch_api_servers(&self.api()) {
-            Ok(record) => Ok(record.map(|record| record.servers).unwrap_or_default()),
-            // An API server that has just started has not published its address yet.
-            Err(error) if error.status() == Some(404) => Ok(Vec::new()),
-            Err(error) => Err(error.into()),
-        }
+        Ok(list_published_servers(&self.api())?)
     }
 
     fn get(&self, path: &str) -> Result<Value, HostError> {
@@ -106,11 +101,7 @@ impl AccountStore {
     }
 
     fn list_objects<T>(&self, kind: &str, parse: impl Fn(&Value) -> Result<T, ReadError>) -> Result<Vec<T>, HostError> {
-        let ApiResponse::List(list) =
-            self.config_maps.send_request(&ApiRequest::ListByLabel(KIND_LABEL, kind.to_owned()))?
-        else {
-            return Ok(Vec::new());
-        };
+        let list = self.config_maps.list_by_label(KIND_LABEL, kind)?;
         let parse_or_report = |object: &Value| {
             let fix = "delete it; if it recorded an admin as removed, remove that admin again, by the whole key";
             match parse(object) {
@@ -130,23 +121,8 @@ impl AccountStore {
     /// # Errors
     /// The call fails, or the object is damaged.
     pub fn get_user(&self, name: &str) -> Result<Option<UserObject>, HostError> {
-        self.get_object(&format_user_object_name(name))?
-            .as_ref()
-            .map(UserObject::from_config_map)
-            .transpose()
-            .map_err(HostError::unexpected)
-    }
-
-    /// Returns the admin with this key.
-    ///
-    /// # Errors
-    /// The call fails, or the object is damaged.
-    pub fn get_admin(&self, key: &[u8]) -> Result<Option<AdminObject>, HostError> {
-        self.get_object(&format_admin_object_name(key))?
-            .as_ref()
-            .map(AdminObject::from_config_map)
-            .transpose()
-            .map_err(HostError::unexpected)
+        let object = self.config_maps.find_object(&format_user_object_name(name))?;
+        object.as_ref().map(UserObject::from_config_map).transpose().map_err(HostError::unexpected)
     }
 
     /// Records an admin whose key has no record yet. Returns false if it has one, so a removed admin stays removed.
@@ -211,7 +187,7 @@ impl AccountStore {
         change: impl Fn(Option<&Value>) -> Result<Option<Value>, HostError>,
     ) -> Result<bool, HostError> {
         for _ in 0..MAX_ATTEMPTS {
-            let before = self.get_object(name)?;
+            let before = self.config_maps.find_object(name)?;
             let Some(object) = change(before.as_ref())? else { return Ok(false) };
             let request = if before.is_some() { ApiRequest::Update(object) } else { ApiRequest::Create(object) };
             if let ApiResponse::Changed(_) = self.config_maps.send_request(&request)? {
@@ -221,13 +197,6 @@ impl AccountStore {
         Err(HostError::unexpected(format!(
             "{name} is changed by others again and again: {MAX_ATTEMPTS} attempts failed"
         )))
-    }
-
-    fn get_object(&self, name: &str) -> Result<Option<Value>, HostError> {
-        match self.config_maps.send_request(&ApiRequest::Get(name.to_owned()))? {
-            ApiResponse::Object(object) => Ok(object),
-            _ => Ok(None),
-        }
     }
 }
 

@@ -197,7 +197,7 @@ fn admins_from_settings_are_recorded_once() {
     let accounts = AccountStore::new(cluster.config_maps.clone());
     let line = AdminKeyLine::parse(&public_line(ADA, "another comment")).unwrap();
     assert_eq!(accounts.add_admin_if_unknown(&line, "the settings of one", 4), Ok(false));
-    assert!(accounts.get_admin(&line.key).unwrap().is_some_and(|ada| !ada.listed));
+    assert!(accounts.list_admins().unwrap().iter().any(|ada| ada.key_line.key == line.key && !ada.listed));
 }
 
 #[test]

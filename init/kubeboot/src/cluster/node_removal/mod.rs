@@ -20,7 +20,7 @@ use model::token::NodeRole;
 use protocol::admin::AbortError;
 use serde_json::json;
 
-use crate::api_client::{ApiClient, ApiError, RenewableApiClient, fetch_api_servers};
+use crate::api_client::{ApiClient, ApiError, RenewableApiClient, list_published_servers, not_found_to_none};
 use crate::cluster::reconcile;
 use crate::enrolment::store::EnrolmentStore;
 use crate::etcd;
@@ -121,12 +121,7 @@ impl ClusterNodeRemoval {
 
     /// Creates a client for every API server, because each reads the admission policies by itself.
     fn api_server_clients(&self) -> Result<Vec<ApiClient>, ApiError> {
-        let known = match fetch_api_servers(&self.api) {
-            Ok(endpoints) => endpoints.map(|record| record.servers).unwrap_or_default(),
-            // An API server that has just started has not published its address yet.
-            Err(error) if error.status() == Some(404) => Vec::new(),
-            Err(error) => return Err(error),
-        };
+        let known = list_published_servers(&self.api)?;
         let own = self.this_node.api_client(&self.root);
         std::iter::once(own)
             .chain(known.into_iter().map(|server| self.this_node.api_client_at(&self.root, server)))
@@ -138,7 +133,7 @@ impl ClusterNodeRemoval {
         match step {
             RemovalStep::Cordon => {
                 let patch = json!({"spec": {"unschedulable": true}});
-                ignore_not_found(self.api.merge_patch(&node, &patch).map(drop)).map_err(HostError::from)
+                not_found_to_none(self.api.merge_patch(&node, &patch)).map(drop).map_err(HostError::from)
             }
             // `run_step` handles this step, because it may take long.
             RemovalStep::Drain => Ok(()),
@@ -221,13 +216,6 @@ fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) ->
             servers.iter().try_for_each(check_rejection)
         });
     result.map_err(HostError::from)
-}
-
-fn ignore_not_found(result: Result<(), ApiError>) -> Result<(), ApiError> {
-    match result {
-        Err(error) if error.status() == Some(404) => Ok(()),
-        other => other,
-    }
 }
 
 /// The id of the node's etcd member, if it has one, and whether the other members keep a quorum without it.
