@@ -89,9 +89,8 @@ fn await_second_address(
     let state =
         "The cluster has admitted it, but it is no node yet. The next attempt takes no further use of its token.";
     let build_error = |reason: String, fix: String| {
-        let summary = "This machine can't join a dual-stack cluster".to_owned();
-        let report = ErrorReport { summary, reasons: vec![reason], state: state.to_owned(), fix: vec![fix] };
-        CommandError { exit: Exit::Preflight, report }
+        CommandError::new(Exit::Preflight, "This machine can't join a dual-stack cluster", reason, &fix)
+            .with_state(state)
     };
     let (cluster, other_family) = (&settings.cluster, name_ip_family(!primary.is_ipv4()));
     if cluster.pod_cidr.address.is_ipv4() != primary.is_ipv4() {

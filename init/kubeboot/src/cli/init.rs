@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use model::console_text::{self, ColorMode, ErrorReport};
+use model::console_text::{self, ColorMode};
 use model::exit::{CommandError, Exit};
 use model::paths;
 use model::settings::SettingError;
@@ -145,13 +145,8 @@ pub fn start_boot_unit(note: PrintNote, limit: Duration) -> Result<BootProgress,
             Ok(BootProgress::InProgress)
         }
         Err(error) => {
-            let report = ErrorReport {
-                summary: "This machine did not become a node".to_owned(),
-                reasons: vec![error.to_string()],
-                state: String::new(),
-                fix: vec!["correct the boot's own error, which the console shows.".to_owned()],
-            };
-            Err(CommandError { exit: Exit::Failure, report })
+            let fix = "correct the boot's own error, which the console shows.";
+            Err(CommandError::new(Exit::Failure, "This machine did not become a node", error, fix).with_state(""))
         }
     }
 }

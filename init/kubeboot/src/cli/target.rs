@@ -53,18 +53,14 @@ pub struct Target {
     /// The cluster's fingerprint, 32 hexadecimal digits. Needed only for the first connection
     /// [env: KUBEBOOT_FINGERPRINT]
     #[arg(long, value_name = "HEX", global = true, help_heading = "On another machine", value_parser = parse_fingerprint_argument)]
-    fingerprint: Option<Fingerprint>,
+    fingerprint: Option<[u8; SECRET_LENGTH]>,
     /// The expected cluster ID: the command fails if the node belongs to another cluster
     #[arg(long, value_name = "ID", global = true, help_heading = "On another machine", value_parser = parse_cluster_id_argument)]
     cluster_id: Option<String>,
 }
 
-/// The value of `--fingerprint`.
-#[derive(Debug, Clone, Copy)]
-struct Fingerprint([u8; SECRET_LENGTH]);
-
-fn parse_fingerprint_argument(text: &str) -> Result<Fingerprint, ArgumentError> {
-    parse_fingerprint(text).map(Fingerprint).ok_or(ArgumentError::Fingerprint)
+fn parse_fingerprint_argument(text: &str) -> Result<[u8; SECRET_LENGTH], ArgumentError> {
+    parse_fingerprint(text).ok_or(ArgumentError::Fingerprint)
 }
 
 fn parse_cluster_id_argument(text: &str) -> Result<String, ArgumentError> {
@@ -113,7 +109,6 @@ impl Target {
             })?),
             (fingerprint, _) => fingerprint,
         };
-        let fingerprint = fingerprint.map(|Fingerprint(bytes)| bytes);
         let connection = AdminClient { host, cluster_id, fingerprint, ssh_keys, known_clusters_file }.connect()?;
         Ok(Connection::Remote(Box::new(connection)))
     }
@@ -154,7 +149,7 @@ impl Target {
         Target {
             node: Some(address.to_string()),
             identity: self.identity.clone(),
-            fingerprint: Some(Fingerprint(compute_fingerprint(&cluster.identity_public_key()))),
+            fingerprint: Some(compute_fingerprint(&cluster.identity_public_key())),
             cluster_id: Some(cluster.id.clone()),
         }
     }

@@ -2,7 +2,7 @@
 //! names.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,8 @@ use nix::libc;
 use nix::sys::termios::{self, SetArg};
 use tracing::warn;
 
-use crate::sys::clock;
 use crate::sys::root::SystemRoot;
+use crate::sys::{clock, files};
 
 /// Longest wait for a serial device that accepts no data, because nobody reads from it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,12 +53,7 @@ impl EventWriter {
             return Ok(());
         }
         let mut device = open_serial_device(root, name)?;
-        let mut recorded = Vec::new();
-        match File::open(root.path(paths::EVENTS)) {
-            Ok(mut file) => _ = file.read_to_end(&mut recorded)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
+        let recorded = files::read_optional(&root.path(paths::EVENTS))?.unwrap_or_default();
         write_with_timeout(&mut device, &recorded)?;
         std::fs::write(device_file, name)
     }
@@ -128,6 +123,8 @@ pub(super) fn write_with_timeout(device: &mut File, mut bytes: &[u8]) -> io::Res
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read as _;
+
     use model::timeline::parse_events;
 
     use crate::machine::event_log::*;

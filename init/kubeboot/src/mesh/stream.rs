@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
+use crate::enrolment::tls::build_placeholder_name;
 use crate::mesh::tls;
 use crate::sys::framing::{ChannelError, read_message, write_message};
 use crate::sys::tcp::{Keepalive, open_connection};
@@ -47,7 +48,7 @@ pub async fn connect_to_peer(
     peer: NodeId,
 ) -> HandshakeResult {
     let socket = open_connection(Some(source), address, KEEPALIVE).await?;
-    let stream = TlsConnector::from(config).connect(tls::build_server_name(), socket).await?;
+    let stream = TlsConnector::from(config).connect(build_placeholder_name(), socket).await?;
     if tls::identify_peer(stream.get_ref().1) != Some(peer) {
         return Err(io::Error::other("another node answered there"));
     }

@@ -70,11 +70,6 @@ impl MeshTlsConfig {
     }
 }
 
-/// Returns the server name that rustls requires of a client. It is not sent.
-pub fn build_server_name() -> ServerName<'static> {
-    ServerName::try_from("kubeboot").expect("a DNS name")
-}
-
 /// Returns the node at the other end, which proved its key in the finished handshake. Returns `None` if it does
 /// not speak the mesh's protocol with a node key.
 pub fn identify_peer(connection: &CommonState) -> Option<NodeId> {

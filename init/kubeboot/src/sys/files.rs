@@ -29,12 +29,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Any of these steps fails. If the rename did not happen, the old file is unchanged and the temporary file is
 /// removed.
 pub fn write_atomic(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    let temporary = derive_temp_path(path)?;
-    let result = create_flushed_file(&temporary, contents, mode).and_then(|()| std::fs::rename(&temporary, path));
-    if result.is_err() {
-        let _ = std::fs::remove_file(&temporary);
-    }
-    result?;
+    replace_file(path, |temporary| flush_file(&create_file(temporary, contents, mode)?))?;
     sync_parent(path)
 }
 
@@ -43,8 +38,12 @@ pub fn write_atomic(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
 /// # Errors
 /// Any of the steps fails. The old file is then unchanged, and the temporary file is removed.
 pub fn write_volatile(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    replace_file(path, |temporary| create_file(temporary, contents, mode).map(drop))
+}
+
+fn replace_file(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let temporary = derive_temp_path(path)?;
-    let result = create_file(&temporary, contents, mode).and_then(|_| std::fs::rename(&temporary, path));
+    let result = create(&temporary).and_then(|()| std::fs::rename(&temporary, path));
     if result.is_err() {
         let _ = std::fs::remove_file(&temporary);
     }
@@ -159,10 +158,6 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     // The parent of a bare file name is the empty path, which can't be opened.
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     flush_file(&File::open(parent.unwrap_or(Path::new(if path.is_absolute() { "/" } else { "." })))?)
-}
-
-fn create_flushed_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    flush_file(&create_file(path, contents, mode)?)
 }
 
 fn create_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<File> {

@@ -65,7 +65,9 @@ pub(super) fn handle_action(
                     api.read_optional(settings::PATH).map_err(HostError::from)?.unwrap_or_default();
                 Ok(json!({"text": config_map.data.remove(settings::TEXT_KEY).unwrap_or_default()}))
             }
-            SettingsAction::Status => cluster.show_status(),
+            SettingsAction::Status => {
+                Ok(cluster.build_view(&cluster.read_current_object()?, &store::list_nodes(&api, "")?))
+            }
             SettingsAction::Diff { .. } => {
                 let state = store::read_object(&api)?.state;
                 let revision = cluster::build_revision(&api, &state, &text)?;
@@ -96,10 +98,6 @@ impl Cluster<'_> {
             cluster::adopt_text(self.api, &store::read_object(self.api)?, false)?;
         }
         store::read_object(self.api)
-    }
-
-    fn show_status(&self) -> Result<Value, MaintenanceError> {
-        Ok(self.build_view(&self.read_current_object()?, &store::list_nodes(self.api, "")?))
     }
 
     fn apply_text(&self, text: &str, hold: Option<u32>, timeout: Option<u32>) -> Result<Value, MaintenanceError> {

@@ -31,6 +31,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use zeroize::Zeroizing;
 
+use crate::enrolment::tls::build_placeholder_name;
 use crate::mesh::tls::MeshTlsConfig;
 use crate::mesh::{members_socket, tls};
 use crate::node::keys;
@@ -141,7 +142,7 @@ impl PeerDownload {
     pub fn connect(root: &SystemRoot, address: SocketAddr, digest: Digest) -> Result<Self, HostError> {
         let (connector, runtime) = (TlsConnector::from(load_tls_config(root)?.client), build_runtime()?);
         let connect = async {
-            connector.connect(tls::build_server_name(), open_connection(None, address, CLIENT_KEEPALIVE).await?).await
+            connector.connect(build_placeholder_name(), open_connection(None, address, CLIENT_KEEPALIVE).await?).await
         };
         let stream = runtime.block_on(async { timeout(STEP_TIMEOUT, connect).await? })?;
         let (mut download, mut length) =
