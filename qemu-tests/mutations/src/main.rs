@@ -26,9 +26,12 @@ mod sites;
 
 /// The beginnings of the paths to change. The mesh's protocol is not among them, because its tests are simulations
 /// (`init/kubeboot/tests/mesh_simulation.rs`) that take too long to repeat for each change.
-const MUTATED_PATHS: [&str; 9] = [
+const MUTATED_PATHS: [&str; 13] = [
     "init/model/src/certificates/",
+    "init/model/src/cluster_records/statement",
     "init/model/src/plan/",
+    "init/model/src/records",
+    "init/model/src/revision/",
     "init/model/src/settings/",
     "init/model/src/slots/",
     "init/protocol/src/balancer/",
@@ -36,6 +39,7 @@ const MUTATED_PATHS: [&str; 9] = [
     "init/protocol/src/mesh/publish",
     "init/protocol/src/mesh/record",
     "init/protocol/src/mesh/store",
+    "init/protocol/src/ssh",
 ];
 /// The crates whose unit tests run. Each of their flushes is removed, whatever the seed.
 const CRATES: [&str; 3] = ["model", "protocol", "kubeboot"];
