@@ -31,6 +31,7 @@ use clock_watch::ClockWatch;
 use kubelet_restart::ReplacedCertificate;
 use model::console_text::LastMessage;
 use model::exit::Exit;
+use model::slots::SlotState;
 use model::timeline::EventKind;
 use schedule::Change;
 use tracing::{error, info, warn};
@@ -39,7 +40,8 @@ use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::discovery::service::DuplicateClusterWarning;
 use crate::machine::event_log::EventWriter;
 use crate::mesh::controller::MeshController;
-use crate::node::ThisNode;
+use crate::node::{ThisNode, revision};
+use crate::release::slot_table::read_slots;
 use crate::server::control_plane::EnrolmentServer;
 use crate::server::metrics;
 use crate::sys::error::HostError;
@@ -175,6 +177,10 @@ impl<'a> Agent<'a> {
                 self.this_node.reload_settings(self.root);
                 work(self, events)
             });
+            // A trial counts only a program's exits, and would commit a release or settings that a task can't run with.
+            if matches!(result, Err(HostError::Panic)) && is_on_trial(self.root) {
+                return Err(HostError::Panic);
+            }
             match result.map_err(|error| error.to_string()) {
                 Err(message) if logged_error.update(&message) => {
                     systemd::notify_status(&message);
@@ -203,6 +209,11 @@ impl<'a> Agent<'a> {
         }
         cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client, self.triggers.0.clone())
     }
+}
+
+fn is_on_trial(root: &SystemRoot) -> bool {
+    revision::read_request(root).is_some()
+        || read_slots(root).is_ok_and(|table| table.slots.values().any(|content| content.state == SlotState::Trial))
 }
 
 fn restart_kubelet(reason: &str) {

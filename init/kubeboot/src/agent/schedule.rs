@@ -84,7 +84,7 @@ pub struct Schedule<Work>(pub Vec<Task<Work>>);
 
 impl<Work> Schedule<Work> {
     /// Passes the work of every due task to `run`. Returns the error of the first failing task, if it was among them:
-    /// the same task speaks for all, or the errors of several would alternate on the console.
+    /// the same task speaks for all, or the errors of several would alternate on the console. A panic is always returned.
     pub fn run_due_tasks(
         &mut self,
         clock: impl Fn() -> Duration,
@@ -106,8 +106,9 @@ impl<Work> Schedule<Work> {
                     Ok(Outcome::DueIn(time)) => task.schedule_earlier(clock().saturating_add(time)),
                     Ok(Outcome::Postponed(pause)) => task.next_run = clock() + pause,
                     Err(error) => {
+                        let speaks = !is_any_failing || matches!(error, HostError::Panic);
                         task.schedule_earlier(now);
-                        first_error = first_error.or((!is_any_failing).then_some(error));
+                        first_error = speaks.then_some(error).or(first_error);
                     }
                 }
             }
@@ -174,6 +175,8 @@ mod tests {
         assert!(schedule.has_failures());
         assert_eq!(run(&mut schedule, SOON, succeed), ("a".into(), String::new()));
         assert!(!schedule.has_failures());
+        let panic_in_b = |name| if name == 'b' { panic!("a panic on purpose") } else { fail(name) };
+        assert_eq!(run(&mut build_schedule(), START, panic_in_b).1, "a bug in kubeboot");
     }
 
     #[test]

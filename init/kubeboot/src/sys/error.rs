@@ -26,6 +26,8 @@ pub enum HostError {
     /// No input or output failed, but some data or state is not as the operation needs it.
     #[error(transparent)]
     Unexpected(Box<dyn Error + Send + Sync>),
+    #[error("a bug in kubeboot")]
+    Panic,
     /// Each of several attempts failed.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Several(Vec<HostError>),

@@ -42,7 +42,7 @@ pub fn start_job(
 
 /// Turns a panic into an error. The panic handler has printed the location already.
 pub fn catch_panic<T>(run: impl FnOnce() -> Result<T, HostError>) -> Result<T, HostError> {
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(HostError::unexpected("a bug in kubeboot")))
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or(Err(HostError::Panic))
 }
 
 #[cfg(test)]
