@@ -57,6 +57,30 @@ fn conformance_tests_use_the_module_versions_of_the_release() {
     assert_same_go_versions("e2e", "kube", |_| true);
 }
 
+/// client-go imports none of these, so another version of them costs little.
+fn is_worth_sharing(module: &str) -> bool {
+    let own =
+        ["github.com/mdlayher/", "github.com/vishvananda/", "github.com/prometheus/", "google.golang.org/genproto/"];
+    !own.iter().any(|prefix| module.starts_with(prefix))
+}
+
+#[test]
+fn coredns_and_flannel_use_the_module_versions_of_the_addons() {
+    for group in ["coredns", "flannel"] {
+        assert_same_go_versions(group, "addons", is_worth_sharing);
+    }
+}
+
+/// MetalLB and CoreDNS require `golang.org/x/net` 0.60, which fixes faults of HTTP/2 such as GO-2026-6617. Nearly all
+/// of Kubernetes' libraries import that module, so nothing is gained by sharing less than it.
+#[test]
+fn addons_use_the_module_versions_of_kubernetes_unless_these_lack_security_fixes() {
+    let minor: u32 = read_go_versions("kube")["golang.org/x/net"].split('.').nth(1).unwrap().parse().unwrap();
+    assert_same_go_versions("addons", "kube", |module| {
+        module == "k8s.io/client-go" || (minor >= 60 && is_worth_sharing(module))
+    });
+}
+
 /// Returns a line for each crate that cargo compiles for this selection: its name, version and features.
 fn list_crates(selection: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
