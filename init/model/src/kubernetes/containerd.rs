@@ -116,6 +116,10 @@ sandbox = '{PAUSE_IMAGE}'
 [plugins.'io.containerd.cri.v1.images'.registry]
 config_path = '{REGISTRY_CONFIG_DIR}:{USERS_REGISTRY_CONFIG_DIR}'
 
+# As often as the kubelet asks. The default is to read the cgroups of all containers every second.
+[plugins.'io.containerd.cri.v1.runtime']
+stats_collect_period = '10s'
+
 [plugins.'io.containerd.cri.v1.runtime'.containerd]
 default_runtime_name = 'runc'
 
