@@ -6,6 +6,7 @@ use std::time::Duration;
 use model::console_text::LastMessage;
 use model::etcd::Membership;
 use model::etcd::peers::{EtcdPeers, NextAttempt};
+use model::health::ObservedPod;
 use model::paths;
 use model::settings::Role;
 use tracing::{info, warn};
@@ -25,6 +26,9 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, systemd, wait};
 use crate::{etcd, renewal};
+
+/// How long a kubelet gets to show that it needs no restart. That would delay the other static pods for longer.
+const KUBELET_REPORT_TIME: Duration = Duration::from_secs(3);
 
 impl Agent<'_> {
     /// Starts the mesh in the background. Nothing waits for it.
@@ -198,10 +202,21 @@ impl Agent<'_> {
             backoff.pause();
         }
         self.api_silent_since = None;
-        if is_kubelet_backing_off {
+        if is_kubelet_backing_off && !self.has_kubelet_reconnected() {
             restart_kubelet();
         }
         has_pod_cidr
+    }
+
+    /// A kubelet reports the new API server's container only when it watches its Node and its pods again.
+    fn has_kubelet_reconnected(&self) -> bool {
+        let node = &self.this_node.node.name;
+        let is_api_server = |pod: &ObservedPod| pod.name == format!("kube-apiserver-{node}");
+        let reported = wait::wait_until("the kubelet's report", KUBELET_REPORT_TIME, MAX_STARTUP_RETRY_PAUSE, || {
+            let pods = health_checks::list_system_pods(self.root, &self.api(), node).unwrap_or_default();
+            pods.into_iter().find(is_api_server).filter(ObservedPod::has_started).ok_or(())
+        });
+        reported.is_ok()
     }
 
     fn assign_pod_cidr(&self) -> Result<bool, ApiError> {

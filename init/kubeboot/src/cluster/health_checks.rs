@@ -44,6 +44,13 @@ fn list_started_containers(root: &SystemRoot) -> BTreeSet<String> {
     folders.into_iter().filter_map(name).collect()
 }
 
+/// Lists the pods of `kube-system` on this node.
+pub fn list_system_pods(root: &SystemRoot, api: &ApiClient, node: &str) -> Result<Vec<ObservedPod>, Finding> {
+    let pods = api.list(&format_node_pods_path(Some("kube-system"), node)).map_err(|error| error.to_string())?;
+    // List the containers after the pods: every container that the answer reports as running had started before.
+    Ok(observe_pods(&pods, &list_started_containers(root)))
+}
+
 /// Observes the node and keeps the results, so that [`observe_pending`](Self::observe_pending) can skip what has
 /// passed.
 pub struct HealthObserver {
@@ -112,7 +119,8 @@ impl HealthObserver {
         }
         self.observed.flannel = Some(self.read_flannel_lease());
         self.observed.kube_proxy = Some(self.check_endpoint(KUBE_PROXY_HEALTH_PORT, "/healthz"));
-        self.observed.pods = Some(no_answer.map_or_else(|| self.list_pods(), Err));
+        self.observed.pods =
+            Some(no_answer.map_or_else(|| list_system_pods(&self.root, &self.api, &self.expected.node_name), Err));
         self.observed.hidden_static_pods = self.list_hidden_static_pods();
         if let Some(name) = &self.expected.dns_name {
             self.observed.dns = Some(self.check_dns(name));
@@ -153,7 +161,7 @@ impl HealthObserver {
             self.observed.kube_proxy = Some(self.check_endpoint(KUBE_PROXY_HEALTH_PORT, "/healthz"));
         }
         // Pods are listed every time, because a list does not show that another pod is still missing.
-        self.observed.pods = Some(self.list_pods());
+        self.observed.pods = Some(list_system_pods(&self.root, &self.api, &self.expected.node_name));
         self.observed.hidden_static_pods = self.list_hidden_static_pods();
         if let Some(name) = &self.expected.dns_name
             && !has_passed(&self.observed.dns)
@@ -201,13 +209,6 @@ impl HealthObserver {
             Ok(None) => Err(format!("the kubelet has not registered {} yet", self.expected.node_name).into()),
             Err(error) => Err(error.to_string().into()),
         }
-    }
-
-    fn list_pods(&self) -> Result<Vec<ObservedPod>, Finding> {
-        let path = format_node_pods_path(Some("kube-system"), &self.expected.node_name);
-        let pods = self.api.list(&path).map_err(|error| error.to_string())?;
-        // List the containers after the pods: every container that the answer reports as running had started before.
-        Ok(observe_pods(&pods, &list_started_containers(&self.root)))
     }
 
     /// Lists the static pods that listen on their ports, but have had no mirror pod for long.

@@ -63,6 +63,11 @@ impl ObservedPod {
         self.ready && self.stopped_container.is_none()
     }
 
+    /// Whether the kubelet has reported containers that run now, ready or not.
+    pub fn has_started(&self) -> bool {
+        self.phase == "Running" && self.waiting_reason.is_none() && self.stopped_container.is_none()
+    }
+
     /// Describes its state as the end of a sentence that begins with its name and "is".
     pub fn describe_state(&self) -> String {
         if let Some(container) = &self.stopped_container {

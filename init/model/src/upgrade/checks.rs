@@ -148,6 +148,19 @@ mod tests {
     }
 
     #[test]
+    fn report_of_an_earlier_container_shows_no_start() {
+        let has_started = |phase: &str, state: Value, id: &str| {
+            let status = json!({"phase": phase, "containerStatuses": [{"containerID": id, "state": state}]});
+            let pods = serde_json::from_value::<Vec<Pod>>(json!([{"status": status}])).unwrap();
+            observe_pods(&pods, &BTreeSet::from(["new".to_owned()]))[0].has_started()
+        };
+        assert!(has_started("Running", json!({"running": {}}), "containerd://new"));
+        assert!(!has_started("Running", json!({"running": {}}), "containerd://old"));
+        assert!(!has_started("Running", json!({"waiting": {"reason": "CrashLoopBackOff"}}), "containerd://old"));
+        assert!(!has_started("Pending", json!({}), ""));
+    }
+
+    #[test]
     fn pod_that_was_broken_before_does_not_count() {
         let observe = |pods: &[(&str, &str)]| {
             let build_pod = |(name, ready): &(&str, &str)| {
