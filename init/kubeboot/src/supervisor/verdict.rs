@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::check::{CheckId, Failure, FailureCause};
-use model::health::passes;
 use model::slots::{ActiveRelease, ReleaseLocation, Slot, SlotContent, SlotEvent, Slots, StagedFileState};
-use model::upgrade::checks::check_departed_workload;
+use model::upgrade::checks::{check_departed_workload, is_coredns_due};
 use model::upgrade::surroundings::MAX_CLOCK_STEP;
 use model::upgrade::swap::SwapStep;
 use model::upgrade::trial::{Crash, MAX_CRASHES, Observation, Trial, TrialOutcome};
@@ -186,10 +185,7 @@ impl WatchedRelease<'_> {
         let Supervisor { root, system, canary, .. } = &mut *self.supervisor;
         let mut results = system.run_checks(observer);
         results.extend(self.suspect.and_then(|cause| check_departed_workload(cause, &results)));
-        // A new CoreDNS gets no queries before the control plane has seen that it is ready.
-        let is_starting = self.baseline.contains(&CheckId::StaticPods) && !passes(&results, &CheckId::StaticPods);
-        let has_old_coredns = results.iter().any(|it| !it.pass && it.check == CheckId::program("coredns"));
-        if has_old_coredns && passes(&results, &CheckId::Api) && !is_starting {
+        if is_coredns_due(self.baseline, &results) {
             observer.expect_coredns_restart();
             swap::restart_old_coredns(root);
         }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::certificates::UnixSeconds;
 use crate::check::{CheckId, FailureCause};
-use crate::health::{HealthCheckResult, NOT_CHECKED, ObservedPod};
+use crate::health::{HealthCheckResult, NOT_CHECKED, ObservedPod, passes};
 use crate::kubernetes::{PAUSE_IMAGE, select_dns_address};
 use crate::settings::Settings;
 
@@ -50,6 +50,16 @@ pub fn check_program(program: &str, processes: &[ReleaseProcess]) -> HealthCheck
         None => Err("it does not run".to_owned()),
     };
     HealthCheckResult::new(CheckId::program(program), result)
+}
+
+/// Returns whether it is time to end the previous release's CoreDNS: as the last program, because its successor needs
+/// the API's Service, and a controller-manager to get queries. It ends while that one is still starting.
+pub fn is_coredns_due(baseline: &BTreeSet<CheckId>, results: &[HealthCheckResult]) -> bool {
+    let coredns = CheckId::program("coredns");
+    let is_needed = |check: &CheckId| matches!(check, CheckId::Program(_) | CheckId::KubeProxy) && *check != coredns;
+    passes(results, &CheckId::Api)
+        && results.iter().any(|result| !result.pass && result.check == coredns)
+        && baseline.iter().filter(|check| is_needed(check)).all(|check| passes(results, check))
 }
 
 /// Checks each workload of `kube-system` separately, so that one that was broken before hides no other. A pod in a
@@ -145,6 +155,24 @@ mod tests {
         assert!(check_program("kubelet", &[kubelet(true)]).pass);
         assert!(!check_program("kubelet", &[kubelet(true), kubelet(false)]).pass);
         assert!(!check_program("containerd", &[kubelet(true)]).pass);
+    }
+
+    #[test]
+    fn coredns_restarts_after_the_programs_that_worked_before() {
+        let name = |name: &str| CheckId::from(name.to_owned());
+        let worked = ["api", "kube-proxy", "program/kube-controller-manager", "program/coredns", "static-pods"];
+        let is_due = |failing: &[&str]| {
+            let check = |check: &&str| {
+                HealthCheckResult::new(name(check), if failing.contains(check) { Err("no") } else { Ok(String::new()) })
+            };
+            let results: Vec<_> = worked.iter().chain(&["program/flanneld"]).map(check).collect();
+            is_coredns_due(&worked.map(name).into(), &results)
+        };
+        assert!(is_due(&["program/coredns", "static-pods", "program/flanneld"]));
+        assert!(!is_due(&[]), "it is from the active release");
+        for needed in &worked[..3] {
+            assert!(!is_due(&["program/coredns", needed]), "{needed}");
+        }
     }
 
     #[test]
