@@ -174,7 +174,7 @@ pub const SCENARIOS: &[Scenario] = &[
         order::check_five_machines,
     ),
     define_rollouts(
-        "Cluster upgrade: three control planes take a build with the default timeout",
+        "Cluster upgrade: three control planes take three builds in a row with the default timeout",
         3,
         order::check_default_timeout,
     ),

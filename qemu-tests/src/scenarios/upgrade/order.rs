@@ -52,20 +52,23 @@ fn check_lost_control_plane(cluster: &mut UpgradeCluster) -> Result<()> {
 
 /// The command has no option, as a user types it. On two processors, two of the machines share one.
 pub(super) fn check_default_timeout(env: &mut TestEnvironment) -> Result<()> {
-    let release = build_release(env, &describe_build(2), None)?;
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::ControlPlane; 2])?;
     await_addons(cluster)?;
-    let output = cluster.run_on_founder(&["upgrade", &release, "--cluster", "--wait"], 0, &["has ended"])?;
-    let mut results = vec![check_order(&output, &[(CONTROL_PLANES, "install")])];
-    results.extend((0..).zip(CONTROL_PLANES).map(|(index, name)| check_first_trial_passed(cluster, index, name)));
-    join_failures(results)
+    (2..=4).try_for_each(|build| {
+        let release = build_release(cluster.env, &describe_build(build), None)?;
+        let output = cluster.run_on_founder(&["upgrade", &release, "--cluster", "--wait"], 0, &["has ended"])?;
+        let mut results = vec![check_order(&output, &[(CONTROL_PLANES, "install")])];
+        results.extend((0..).zip(CONTROL_PLANES).map(|(index, name)| check_first_trial_passed(cluster, index, name)));
+        join_failures(results)
+    })
 }
 
 /// A machine repeats a trial that ends without a verdict, so a rollout that ends does not show this.
 fn check_first_trial_passed(cluster: &UpgradeCluster, index: u8, name: &str) -> Result<()> {
     let text = cluster.client.run_ok_at(index, &cluster.key, &["release", "list", "--output=json"])?;
     let history = serde_json::from_str::<ReleaseStatus>(&text)?.table.history;
-    let from_trial: Vec<_> = history.iter().skip_while(|entry| entry.state != SlotState::Trial).collect();
+    let of_last_release = history.iter().filter(|entry| history.last().is_some_and(|last| last.digest == entry.digest));
+    let from_trial: Vec<_> = of_last_release.skip_while(|entry| entry.state != SlotState::Trial).collect();
     from_trial.iter().skip(1).for_each(|entry| println!("       {name}: {entry}"));
     let states: Vec<_> = from_trial.iter().map(|entry| entry.state).collect();
     ensure!(states == [SlotState::Trial, SlotState::Committed], "expected one trial on {name}, found {states:?}");
