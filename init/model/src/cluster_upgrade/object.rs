@@ -12,6 +12,7 @@ use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
 use crate::cluster_upgrade::order::NodeStep;
 use crate::hex::encode_hex;
+use crate::kubernetes::addons::rbac::{READ, build_bound_role, build_named_rule, build_subject};
 use crate::newer_data::{ReadError, check_format, parse_json};
 use crate::release::manifest;
 
@@ -117,16 +118,7 @@ fn read_plain_state(object: &Value) -> Value {
 
 /// Builds the Role and the RoleBinding by which nodes read the ConfigMap.
 pub fn build_reader_role() -> [Value; 2] {
-    let (group, name) = ("rbac.authorization.k8s.io", "kubeboot:upgrade");
-    let (version, metadata) = (format!("{group}/v1"), json!({"name": name, "namespace": NAMESPACE}));
-    let verbs = ["get", "list", "watch"];
-    let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME], "verbs": verbs});
-    let binding = json!({
-        "apiVersion": version,
-        "kind": "RoleBinding",
-        "metadata": metadata,
-        "roleRef": {"apiGroup": group, "kind": "Role", "name": name},
-        "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
-    });
-    [json!({"apiVersion": version, "kind": "Role", "metadata": metadata, "rules": [rule]}), binding]
+    let metadata = json!({"name": "kubeboot:upgrade", "namespace": NAMESPACE});
+    let rule = build_named_rule("", "configmaps", NAME, READ);
+    build_bound_role("Role", &metadata, &[rule], &[build_subject("Group", "system:nodes")])
 }

@@ -6,36 +6,18 @@ use serde_json::{Value, json};
 
 use crate::cluster_records::objects::NAMESPACE;
 use crate::cluster_upgrade::UpgradeState;
+use crate::kubernetes::addons::rbac::{build_bound_role, build_named_rule, build_rule, build_subject};
 
-const GROUP: &str = "rbac.authorization.k8s.io";
 /// The label of the Role and the RoleBinding of each Secret.
 pub const SECRET_LABEL: &str = "kubeboot.local/registry-credentials";
-
-fn build_role(kind: &str, name: &str, rule: &Value, subjects: &[(&str, String)]) -> [Value; 2] {
-    let metadata = match kind {
-        "Role" => json!({"name": name, "namespace": NAMESPACE, "labels": {SECRET_LABEL: ""}}),
-        _ => json!({"name": name}),
-    };
-    let subjects: Vec<_> =
-        subjects.iter().map(|(kind, name)| json!({"apiGroup": GROUP, "kind": kind, "name": name})).collect();
-    let version = format!("{GROUP}/v1");
-    let binding = json!({
-        "apiVersion": version,
-        "kind": format!("{kind}Binding"),
-        "metadata": metadata,
-        "roleRef": {"apiGroup": GROUP, "kind": kind, "name": name},
-        "subjects": subjects,
-    });
-    [json!({"apiVersion": version, "kind": kind, "metadata": metadata, "rules": [rule]}), binding]
-}
 
 /// Builds the permissions of nodes. Each may ask a kubelet for its configuration. It may read a Secret if a part with
 /// that Secret is for all nodes or names it, and if it holds a lease with such a part.
 pub fn build_objects(state: &UpgradeState) -> Vec<Value> {
     let Some(rollout) = &state.settings else { return Vec::new() };
-    let all_nodes = || ("Group", "system:nodes".to_owned());
-    let rule = json!({"apiGroups": [""], "resources": ["nodes/configz"], "verbs": ["get"]});
-    let mut objects = Vec::from(build_role("ClusterRole", "kubeboot:settings", &rule, &[all_nodes()]));
+    let (metadata, rule) = (json!({"name": "kubeboot:settings"}), build_rule("", &["nodes/configz"], &["get"]));
+    let nodes = build_subject("Group", "system:nodes");
+    let mut objects = Vec::from(build_bound_role("ClusterRole", &metadata, &[rule], &[nodes]));
     let mut readers: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
     for (index, part) in rollout.revision.parts.iter().enumerate() {
         let Some(secret) = part.find_secret() else { continue };
@@ -44,13 +26,16 @@ pub fn build_objects(state: &UpgradeState) -> Vec<Value> {
         let names = leases.map(|(name, _)| name).chain(part.names.iter().filter(|_| part.labels.is_empty()));
         let readers = readers.entry(secret).or_default();
         match part.names.is_empty() && part.labels.is_empty() {
-            true => _ = readers.insert(all_nodes()),
+            true => _ = readers.insert(("Group", "system:nodes".to_owned())),
             false => readers.extend(names.map(|name| ("User", format!("system:node:{name}")))),
         }
     }
     for (secret, subjects) in readers {
-        let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [secret], "verbs": ["get"]});
-        objects.extend(build_role("Role", &format!("kubeboot:secret:{secret}"), &rule, &Vec::from_iter(subjects)));
+        let name = format!("kubeboot:secret:{secret}");
+        let metadata = json!({"name": name, "namespace": NAMESPACE, "labels": {SECRET_LABEL: ""}});
+        let rule = build_named_rule("", "secrets", secret, &["get"]);
+        let subjects: Vec<_> = subjects.iter().map(|(kind, name)| build_subject(kind, name)).collect();
+        objects.extend(build_bound_role("Role", &metadata, &[rule], &subjects));
     }
     objects
 }

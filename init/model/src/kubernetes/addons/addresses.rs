@@ -6,7 +6,8 @@
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{READ, VolumeSource, Workload, build_field_variable, build_rule};
+use crate::kubernetes::addons::rbac::{READ, build_rule};
+use crate::kubernetes::addons::workload::{VolumeSource, Workload, build_field_variable};
 use crate::settings::Settings;
 use crate::settings::addons::AddressRange;
 

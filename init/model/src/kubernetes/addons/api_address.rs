@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use crate::api_objects::CONTROL_PLANE_LABEL;
 use crate::kubernetes::API_PORT;
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{SYSTEM_NAMESPACE, Workload, build_field_variable, build_named_rule};
+use crate::kubernetes::addons::rbac::build_named_rule;
+use crate::kubernetes::addons::workload::{SYSTEM_NAMESPACE, Workload, build_field_variable};
 use crate::settings::Settings;
 
 const LEASE: &str = "kubeboot-api-address";

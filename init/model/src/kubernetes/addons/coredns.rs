@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::api_objects::CONTROL_PLANE_LABEL;
 use crate::kubernetes::addons::AddOnInputs;
+use crate::kubernetes::addons::rbac::{build_bound_role, build_rule};
 use crate::kubernetes::static_pods::NODE_MONITOR_GRACE_SECONDS;
 use crate::kubernetes::{PAUSE_IMAGE, select_dns_address};
 use crate::paths;
@@ -22,44 +23,24 @@ const CUSTOM_FOLDER: &str = "/etc/coredns-custom";
 /// Builds the objects. They forward queries only if there are name servers: without one to forward to, CoreDNS
 /// would not start.
 pub fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Value> {
-    vec![
-        build_service_account(),
-        build_cluster_role(),
-        build_cluster_role_binding(),
+    let others = vec![
         build_config_map(settings, inputs.has_name_servers),
         build_service(settings),
         build_deployment(settings, inputs.node_count),
-    ]
+    ];
+    [build_account(), others].concat()
 }
 
-fn build_service_account() -> Value {
-    json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": NAME, "namespace": "kube-system"}})
-}
-
-fn build_cluster_role() -> Value {
-    json!({
-        "apiVersion": "rbac.authorization.k8s.io/v1",
-        "kind": "ClusterRole",
-        "metadata": {"name": "system:coredns"},
-        "rules": [
-            {
-                "apiGroups": [""],
-                "resources": ["endpoints", "services", "pods", "namespaces"],
-                "verbs": ["list", "watch"],
-            },
-            {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]},
-        ],
-    })
-}
-
-fn build_cluster_role_binding() -> Value {
-    json!({
-        "apiVersion": "rbac.authorization.k8s.io/v1",
-        "kind": "ClusterRoleBinding",
-        "metadata": {"name": "system:coredns"},
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "system:coredns"},
-        "subjects": [{"kind": "ServiceAccount", "name": NAME, "namespace": "kube-system"}],
-    })
+/// Builds the service account, its role and the binding.
+fn build_account() -> Vec<Value> {
+    let metadata = json!({"name": NAME, "namespace": "kube-system"});
+    let rules = [
+        build_rule("", &["endpoints", "services", "pods", "namespaces"], &["list", "watch"]),
+        build_rule("discovery.k8s.io", &["endpointslices"], &["list", "watch"]),
+    ];
+    let subject = json!({"kind": "ServiceAccount", "name": NAME, "namespace": "kube-system"});
+    let [role, binding] = build_bound_role("ClusterRole", &json!({"name": "system:coredns"}), &rules, &[subject]);
+    vec![json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata}), role, binding]
 }
 
 fn build_config_map(settings: &Settings, has_name_servers: bool) -> Value {

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{READ, SYSTEM_NAMESPACE, VolumeSource, Workload, build_rule};
+use crate::kubernetes::addons::rbac::{READ, build_role, build_rule};
+use crate::kubernetes::addons::workload::{SYSTEM_NAMESPACE, VolumeSource, Workload};
 use crate::settings::Settings;
 
 const AUTHORITY_CONFIG_MAP: &str = "kubelet-serving-ca";
@@ -55,12 +56,9 @@ pub(super) fn build_objects(_: &Settings, _: &AddOnInputs) -> Vec<Value> {
 
 /// Whoever may view a namespace may see its pods' use.
 fn build_reader_role() -> Value {
-    json!({
-        "apiVersion": "rbac.authorization.k8s.io/v1",
-        "kind": "ClusterRole",
-        "metadata": {"name": "kubeboot:metrics-reader", "labels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}},
-        "rules": [build_rule(GROUP, &["nodes", "pods"], READ)],
-    })
+    let labels = json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
+    let metadata = json!({"name": "kubeboot:metrics-reader", "labels": labels});
+    build_role("ClusterRole", &metadata, &[build_rule(GROUP, &["nodes", "pods"], READ)])
 }
 
 fn build_api_service(workload: &Workload) -> Value {

@@ -5,9 +5,8 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use crate::kubernetes::addons::AddOnInputs;
-use crate::kubernetes::addons::workload::{
-    READ, SYSTEM_NAMESPACE, VolumeSource, Workload, build_named_rule, build_rule,
-};
+use crate::kubernetes::addons::rbac::{READ, build_named_rule, build_rule};
+use crate::kubernetes::addons::workload::{SYSTEM_NAMESPACE, VolumeSource, Workload};
 use crate::kubernetes::firewall::nftables_family;
 use crate::settings::Settings;
 

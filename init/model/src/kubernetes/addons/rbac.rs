@@ -1,5 +1,5 @@
 //! RBAC objects: kubeadm's binding for admins, and permissions of the programs that kubeboot runs besides the API
-//! server.
+//! server. Also the builders of roles and bindings that other modules use.
 
 use serde_json::{Value, json};
 
@@ -7,68 +7,65 @@ use serde_json::{Value, json};
 pub const NAME: &str = "kubeboot";
 
 const API_GROUP: &str = "rbac.authorization.k8s.io";
+pub(crate) const READ: &[&str] = &["get", "list", "watch"];
 
 /// Returns the objects.
 pub fn build_objects() -> Vec<Value> {
-    vec![
+    let bind = |name: &str, role: &str, subject| build_binding("ClusterRole", &json!({"name": name}), role, &[subject]);
+    let nodes = [build_subject("Group", "system:nodes")];
+    let bindings = [
         // Same as kubeadm. The certificates of kubeboot's admins have this group too.
-        build_cluster_role_binding(
-            "kubeadm:cluster-admins",
-            "cluster-admin",
-            &build_group_subject("kubeadm:cluster-admins"),
-        ),
-        build_cluster_role_binding(
+        bind("kubeadm:cluster-admins", "cluster-admin", build_subject("Group", "kubeadm:cluster-admins")),
+        bind(
             "kubeboot:kube-apiserver",
             "system:kubelet-api-admin",
-            &build_user_subject("kube-apiserver-kubelet-client"),
+            build_subject("User", "kube-apiserver-kubelet-client"),
         ),
-        // flanneld authenticates as its node, so NodeRestriction limits it: it can write no other Node, and can
-        // change neither taints nor restricted labels of its own. It also has to read how to reach the other
-        // nodes.
-        json!({
-            "apiVersion": format!("{API_GROUP}/v1"),
-            "kind": "ClusterRole",
-            "metadata": {"name": "kubeboot:flannel"},
-            "rules": [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}],
-        }),
-        build_cluster_role_binding("kubeboot:flannel", "kubeboot:flannel", &build_group_subject("system:nodes")),
-        // A worker's agent watches the list of API servers. The list is no secret: every pod gets the address of
-        // their Service.
-        json!({
-            "apiVersion": format!("{API_GROUP}/v1"),
-            "kind": "Role",
-            "metadata": {"name": "kubeboot:api-servers", "namespace": "default"},
-            "rules": [{
-                "apiGroups": ["discovery.k8s.io"],
-                "resources": ["endpointslices"],
-                "resourceNames": ["kubernetes"],
-                "verbs": ["get", "list", "watch"],
-            }],
-        }),
-        json!({
-            "apiVersion": format!("{API_GROUP}/v1"),
-            "kind": "RoleBinding",
-            "metadata": {"name": "kubeboot:api-servers", "namespace": "default"},
-            "roleRef": {"apiGroup": API_GROUP, "kind": "Role", "name": "kubeboot:api-servers"},
-            "subjects": [build_group_subject("system:nodes")],
-        }),
-    ]
+    ];
+    // flanneld authenticates as its node, so NodeRestriction limits it: it can write no other Node, and can
+    // change neither taints nor restricted labels of its own. It also has to read how to reach the other
+    // nodes.
+    let rule = build_rule("", &["nodes"], READ);
+    let flannel = build_bound_role("ClusterRole", &json!({"name": "kubeboot:flannel"}), &[rule], &nodes);
+    // A worker's agent watches the list of API servers. The list is no secret: every pod gets the address of
+    // their Service.
+    let rule = build_named_rule("discovery.k8s.io", "endpointslices", "kubernetes", READ);
+    let metadata = json!({"name": "kubeboot:api-servers", "namespace": "default"});
+    [bindings, flannel, build_bound_role("Role", &metadata, &[rule], &nodes)].concat()
 }
 
-fn build_cluster_role_binding(name: &str, role: &str, subject: &Value) -> Value {
+pub(crate) fn build_rule(group: &str, resources: &[&str], verbs: &[&str]) -> Value {
+    json!({"apiGroups": [group], "resources": resources, "verbs": verbs})
+}
+
+/// Builds a rule for one object.
+pub(crate) fn build_named_rule(group: &str, resource: &str, name: &str, verbs: &[&str]) -> Value {
+    json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": verbs})
+}
+
+/// Builds a subject of the kind `User` or `Group`.
+pub(crate) fn build_subject(kind: &str, name: &str) -> Value {
+    json!({"apiGroup": API_GROUP, "kind": kind, "name": name})
+}
+
+/// Builds a role of the kind `Role` or `ClusterRole`.
+pub(super) fn build_role(kind: &str, metadata: &Value, rules: &[Value]) -> Value {
+    json!({"apiVersion": format!("{API_GROUP}/v1"), "kind": kind, "metadata": metadata, "rules": rules})
+}
+
+/// Builds the binding that gives `subjects` a role of this kind.
+pub(super) fn build_binding(kind: &str, metadata: &Value, role: &str, subjects: &[Value]) -> Value {
     json!({
         "apiVersion": format!("{API_GROUP}/v1"),
-        "kind": "ClusterRoleBinding",
-        "metadata": {"name": name},
-        "roleRef": {"apiGroup": API_GROUP, "kind": "ClusterRole", "name": role},
-        "subjects": [subject],
+        "kind": format!("{kind}Binding"),
+        "metadata": metadata,
+        "roleRef": {"apiGroup": API_GROUP, "kind": kind, "name": role},
+        "subjects": subjects,
     })
 }
 
-fn build_group_subject(name: &str) -> Value {
-    json!({"apiGroup": API_GROUP, "kind": "Group", "name": name})
-}
-
-fn build_user_subject(name: &str) -> Value {
-    json!({"apiGroup": API_GROUP, "kind": "User", "name": name})
+/// Builds a role and its binding, which have the same metadata.
+pub(crate) fn build_bound_role(kind: &str, metadata: &Value, rules: &[Value], subjects: &[Value]) -> [Value; 2] {
+    let name = metadata.get("name").and_then(Value::as_str).unwrap_or_default();
+    [build_role(kind, metadata, rules), build_binding(kind, metadata, name, subjects)]
 }

@@ -3,9 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::api_objects::Object;
-use crate::kubernetes::addons::workload::{
-    READ, SYSTEM_NAMESPACE, VolumeSource, Workload, build_field_variable, build_rule,
-};
+use crate::kubernetes::addons::rbac::{READ, build_rule};
+use crate::kubernetes::addons::workload::{SYSTEM_NAMESPACE, VolumeSource, Workload, build_field_variable};
 use crate::kubernetes::addons::{AddOnInputs, admission};
 use crate::settings::Settings;
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::api_objects::{CONTROL_PLANE_LABEL, omit_nulls};
 use crate::kubernetes::PAUSE_IMAGE;
-use crate::kubernetes::addons::coredns;
+use crate::kubernetes::addons::{coredns, rbac};
 use crate::paths;
 use crate::settings::addons::NODE_LABEL;
 use crate::settings::programs::merge_values;
@@ -20,9 +20,6 @@ pub const PROGRAMS: [&str; 6] = [
 ];
 
 pub(super) const SYSTEM_NAMESPACE: &str = "kube-system";
-pub(super) const READ: &[&str] = &["get", "list", "watch"];
-const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
-const RBAC_VERSION: &str = "rbac.authorization.k8s.io/v1";
 const NOBODY: u32 = 65534;
 
 /// A Deployment or a DaemonSet with one container, and its service account. All have the name of the program.
@@ -34,15 +31,6 @@ pub(super) struct Workload {
     pub capabilities: &'static [&'static str],
     /// The memory to request, in MiB. There is no limit, because the need grows with the cluster.
     pub memory: u32,
-}
-
-pub(super) fn build_rule(group: &str, resources: &[&str], verbs: &[&str]) -> Value {
-    json!({"apiGroups": [group], "resources": resources, "verbs": verbs})
-}
-
-/// Builds a rule for one object.
-pub(super) fn build_named_rule(group: &str, resource: &str, name: &str, verbs: &[&str]) -> Value {
-    json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": verbs})
 }
 
 /// Returns a variable that the kubelet fills with a field of the pod.
@@ -90,7 +78,7 @@ impl Workload {
         for (kind, rules) in [("ClusterRole", in_cluster), ("Role", in_namespace)] {
             if !rules.is_empty() {
                 let metadata = self.build_rbac_metadata(&name, kind);
-                objects.push(json!({"apiVersion": RBAC_VERSION, "kind": kind, "metadata": metadata, "rules": rules}));
+                objects.push(rbac::build_role(kind, &metadata, rules));
                 objects.push(self.build_binding(&name, kind, &name));
             }
         }
@@ -103,13 +91,8 @@ impl Workload {
 
     /// Gives the service account a role of this kind.
     pub(super) fn build_binding(&self, name: &str, kind: &str, role: &str) -> Value {
-        json!({
-            "apiVersion": RBAC_VERSION,
-            "kind": format!("{kind}Binding"),
-            "metadata": self.build_rbac_metadata(name, kind),
-            "roleRef": {"apiGroup": RBAC_GROUP, "kind": kind, "name": role},
-            "subjects": [{"kind": "ServiceAccount", "name": self.program, "namespace": self.namespace}],
-        })
+        let account = json!({"kind": "ServiceAccount", "name": self.program, "namespace": self.namespace});
+        rbac::build_binding(kind, &self.build_rbac_metadata(name, kind), role, &[account])
     }
 
     /// Builds a pod's specification. `volumes` are paths in the container with their sources. `fields` are laid over
