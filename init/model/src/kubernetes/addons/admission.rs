@@ -6,14 +6,22 @@
 
 use serde_json::{Value, json};
 
+use crate::settings::programs::merge_values;
+
 /// API path of the policies.
 pub const POLICIES_PATH: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 /// API path of the bindings, which put policies in force.
 pub const BINDINGS_PATH: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
 const API_VERSION: &str = "admissionregistration.k8s.io/v1";
 
-/// Builds a policy.
-pub fn build_policy(name: &str, spec: Value) -> Value {
+/// Builds a rule that selects these requests, in every version of the API group.
+pub fn build_resource_rule(group: &str, resources: &[&str], operations: &[&str]) -> Value {
+    json!({"apiGroups": [group], "apiVersions": ["*"], "operations": operations, "resources": resources})
+}
+
+/// Builds a policy for the requests that `rules` select. It denies those that it fails to evaluate.
+pub fn build_policy(name: &str, rules: &[Value], mut spec: Value) -> Value {
+    merge_values(&mut spec, &json!({"failurePolicy": "Fail", "matchConstraints": {"resourceRules": rules}}));
     json!({
         "apiVersion": API_VERSION,
         "kind": "ValidatingAdmissionPolicy",

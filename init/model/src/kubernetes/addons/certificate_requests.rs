@@ -14,14 +14,8 @@ pub const NAME: &str = "kubeboot-certificate-requests";
 
 /// Returns the ValidatingAdmissionPolicy.
 pub fn build_policy() -> Value {
+    let rule = admission::build_resource_rule("certificates.k8s.io", &["certificatesigningrequests"], &["CREATE"]);
     let spec = json!({
-        "failurePolicy": "Fail",
-        "matchConstraints": {"resourceRules": [{
-            "apiGroups": ["certificates.k8s.io"],
-            "apiVersions": ["*"],
-            "operations": ["CREATE"],
-            "resources": ["certificatesigningrequests"],
-        }]},
         "validations": [
             {
                 "expression": "!has(request.userInfo.groups) || !('system:nodes' in request.userInfo.groups)",
@@ -36,7 +30,7 @@ pub fn build_policy() -> Value {
             },
         ],
     });
-    admission::build_policy(NAME, spec)
+    admission::build_policy(NAME, &[rule], spec)
 }
 
 #[cfg(test)]

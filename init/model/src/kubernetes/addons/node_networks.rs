@@ -20,14 +20,8 @@ pub fn build_policy(cluster: &ClusterSettings) -> Value {
         )
     };
     let if_updated = |expression: String| format!("oldObject == null ? '' : ({expression})");
+    let rule = admission::build_resource_rule("", &["nodes", "nodes/status"], &["CREATE", "UPDATE"]);
     let spec = json!({
-        "failurePolicy": "Fail",
-        "matchConstraints": {"resourceRules": [{
-            "apiGroups": [""],
-            "apiVersions": ["*"],
-            "operations": ["CREATE", "UPDATE"],
-            "resources": ["nodes", "nodes/status"],
-        }]},
         "matchConditions": [{
             "name": "is-a-node",
             "expression": "has(request.userInfo.groups) && 'system:nodes' in request.userInfo.groups",
@@ -57,7 +51,7 @@ pub fn build_policy(cluster: &ClusterSettings) -> Value {
             },
         ],
     });
-    admission::build_policy(NAME, spec)
+    admission::build_policy(NAME, &[rule], spec)
 }
 
 /// Returns the CEL expression for the MAC address that `deriveVTEPMAC` in flanneld computes: 02:6b and the four bytes of

@@ -40,14 +40,8 @@ pub fn collect_denied_uids(removals: &[Value], now: UnixSeconds) -> Vec<String> 
 /// Returns the ValidatingAdmissionPolicy that denies the machines with these UIDs.
 pub fn build_policy(uids: &[String]) -> Value {
     let list: Vec<String> = uids.iter().map(|uid| format!("'{uid}'")).collect();
+    let rule = admission::build_resource_rule("*", &["*/*"], &["*"]);
     let spec = json!({
-        "failurePolicy": "Fail",
-        "matchConstraints": {"resourceRules": [{
-            "apiGroups": ["*"],
-            "apiVersions": ["*"],
-            "operations": ["*"],
-            "resources": ["*/*"],
-        }]},
         // Only machines have such a UID, so the policy costs nothing for other requests.
         "matchConditions": [{
             "name": "is-a-machine",
@@ -59,7 +53,7 @@ pub fn build_policy(uids: &[String]) -> Value {
             "reason": "Forbidden",
         }],
     });
-    admission::build_policy(NAME, spec)
+    admission::build_policy(NAME, &[rule], spec)
 }
 
 #[cfg(test)]

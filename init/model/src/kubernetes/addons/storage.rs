@@ -74,7 +74,9 @@ pub(super) fn build_objects(settings: &Settings, inputs: &AddOnInputs) -> Vec<Va
 /// Every node has a token of the provisioner. This policy limits it to the volumes of its own node.
 fn build_policy(workload: &Workload) -> [Value; 2] {
     let name = "kubeboot-volumes";
-    let rule = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "apiVersions": ["*"], "operations": ["CREATE", "UPDATE", "DELETE"], "resources": resources});
+    let rule = |group: &str, resources: &[&str]| {
+        admission::build_resource_rule(group, resources, &["CREATE", "UPDATE", "DELETE"])
+    };
     let claims_and_volumes = ["persistentvolumes", "persistentvolumeclaims", "persistentvolumeclaims/status"];
     let account = format!("system:serviceaccount:{}:{}", workload.namespace, workload.program);
     let is_own =
@@ -95,14 +97,13 @@ fn build_policy(workload: &Workload) -> [Value; 2] {
     ];
     let message = "the provisioner of a node may change only that node's volumes";
     let node = "request.userInfo.extra['authentication.kubernetes.io/node-name'][0]";
+    let rules = [rule("", &claims_and_volumes), rule(GROUP, &["csistoragecapacities"])];
     let spec = json!({
-        "failurePolicy": "Fail",
-        "matchConstraints": {"resourceRules": [rule("", &claims_and_volumes), rule(GROUP, &["csistoragecapacities"])]},
         "matchConditions": [{"name": "is-the-provisioner", "expression": format!("request.userInfo.username == '{account}'")}],
         "variables": [{"name": "node", "expression": node}],
         "validations": checks.map(|check| json!({"expression": check, "message": message, "reason": "Forbidden"})),
     });
-    [admission::build_policy(name, spec), admission::build_binding(name)]
+    [admission::build_policy(name, &rules, spec), admission::build_binding(name)]
 }
 
 #[cfg(test)]
