@@ -49,12 +49,7 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
         // can't reserve it, because that would also lower the limit of all pods together, this one included.
         memory_request: context.reserves_memory.then_some("454Mi"),
         port: API_PORT,
-        probes: Probes {
-            host: address.to_string(),
-            scheme: "HTTPS",
-            liveness_path: "/livez",
-            readiness_path: Some("/readyz"),
-        },
+        probes: Probes::new(address, "HTTPS"),
         mounts,
         environment: build_environment(context),
     }

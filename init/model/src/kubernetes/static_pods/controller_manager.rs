@@ -4,7 +4,7 @@
 use crate::certificates::DAY;
 use crate::kubernetes::RenderContext;
 use crate::kubernetes::kubelet::VOLUME_PLUGIN_DIR;
-use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_leader_election_flags};
+use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_controller_flags};
 use crate::settings::join_with_commas;
 
 pub(super) const NAME: &str = "kube-controller-manager";
@@ -33,16 +33,11 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
     StaticPod {
         name: NAME,
         annotations: Vec::new(),
-        flags: build_flags(context),
+        flags: [build_flags(context), list_controller_flags(KUBECONFIG)].concat(),
         cpu_request: "100m",
         memory_request: None,
         port: PORT,
-        probes: Probes {
-            host: "127.0.0.1".to_owned(),
-            scheme: "HTTPS",
-            liveness_path: "/healthz",
-            readiness_path: None,
-        },
+        probes: Probes { liveness_path: "/healthz", readiness_path: None, ..Probes::new("127.0.0.1", "HTTPS") },
         mounts,
         environment: Vec::new(),
     }
@@ -50,13 +45,9 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
 
 fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
     let pki = |file: &str| format!("/etc/kubernetes/pki/{file}");
-    let [elect, lease_duration, renew_deadline] = list_leader_election_flags();
     let cluster = &context.settings.cluster;
     vec![
         ("allocate-node-cidrs", "true".to_owned()),
-        ("authentication-kubeconfig", KUBECONFIG.to_owned()),
-        ("authorization-kubeconfig", KUBECONFIG.to_owned()),
-        ("bind-address", "127.0.0.1".to_owned()),
         ("client-ca-file", pki("ca.crt")),
         // The settings accept only pod CIDRs that fit the default for --node-cidr-mask-size.
         ("cluster-cidr", join_with_commas(&cluster.pod_cidrs())),
@@ -73,12 +64,7 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         // default of 20 requests per second a new node would wait ten seconds for its pod CIDR.
         ("kube-api-burst", "400".to_owned()),
         ("kube-api-qps", "200".to_owned()),
-        ("kubeconfig", KUBECONFIG.to_owned()),
-        elect,
-        lease_duration,
-        renew_deadline,
         ("node-monitor-grace-period", format!("{NODE_MONITOR_GRACE_SECONDS}s")),
-        ("profiling", "false".to_owned()),
         ("requestheader-client-ca-file", pki("front-proxy-ca.crt")),
         ("root-ca-file", pki("ca.crt")),
         ("service-account-private-key-file", pki("sa.key")),

@@ -67,12 +67,7 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
         memory_request: Some("100Mi"),
         port: METRICS_PORT,
         // A learner is alive but never ready, so the startup and liveness probes use /livez.
-        probes: Probes {
-            host: loopback.to_string(),
-            scheme: "HTTP",
-            liveness_path: "/livez",
-            readiness_path: Some("/readyz"),
-        },
+        probes: Probes::new(loopback, "HTTP"),
         mounts: vec![
             Mount::directory("etcd-certs", "/etc/kubernetes/pki/etcd"),
             Mount::directory("etcd-data", paths::ETCD_DATA).writable(),

@@ -114,12 +114,20 @@ impl Mount {
 /// seconds.
 const STARTUP_TIMEOUT_SECONDS: u32 = 600;
 
-/// The flags by which controller-manager and scheduler elect their leaders. A leader exits if it can't renew its lease
-/// within the deadline, and on slow hardware an API server misses upstream's 10 s. The price: the next leader waits for
-/// the lease's end, 25 s longer than upstream's 15 s.
-fn list_leader_election_flags() -> [(&'static str, String); 3] {
-    [("leader-elect", "true"), ("leader-elect-lease-duration", "40s"), ("leader-elect-renew-deadline", "30s")]
-        .map(|(name, value)| (name, value.to_owned()))
+/// Lists the flags that controller-manager and scheduler have in common.
+fn list_controller_flags(kubeconfig: &str) -> Vec<(&'static str, String)> {
+    vec![
+        ("authentication-kubeconfig", kubeconfig.to_owned()),
+        ("authorization-kubeconfig", kubeconfig.to_owned()),
+        ("bind-address", "127.0.0.1".to_owned()),
+        ("kubeconfig", kubeconfig.to_owned()),
+        // A leader exits if it can't renew its lease within the deadline, and on slow hardware an API server misses
+        // upstream's 10 s. The price: the next leader waits for the lease's end, 25 s longer than upstream's 15 s.
+        ("leader-elect", "true".to_owned()),
+        ("leader-elect-lease-duration", "40s".to_owned()),
+        ("leader-elect-renew-deadline", "30s".to_owned()),
+        ("profiling", "false".to_owned()),
+    ]
 }
 
 impl StaticPod {
@@ -203,6 +211,11 @@ impl StaticPod {
 }
 
 impl Probes {
+    /// Creates probes with the usual paths.
+    fn new(host: impl ToString, scheme: &'static str) -> Self {
+        Probes { host: host.to_string(), scheme, liveness_path: "/livez", readiness_path: Some("/readyz") }
+    }
+
     fn probe(&self, path: &str, period_seconds: u32, failure_threshold: u32) -> Value {
         json!({
             "httpGet": {"host": self.host, "path": path, "port": "probe-port", "scheme": self.scheme},
