@@ -5,17 +5,22 @@ use crate::disk::{LUKS_HEADER_BYTES, MIB, MIN_VAR_BYTES, PARTITIONING_OVERHEAD_B
 use crate::older_var;
 
 /// Why `/var` can't be used. Sizes are in bytes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VarError {
     /// The disk with the root, or its partitions, can't be determined, for this reason.
+    #[error("{0}")]
     UnreadableDisk(String),
     /// The root and its hash tree are on several disks, with these names.
+    #[error("the root and its hash tree are on {}: disks that carry the same image", .0.join(" and "))]
     SeveralDisks(Vec<String>),
     /// Another disk has the same partition UUIDs, so nothing tells from which one the machine has started.
+    #[error("{disk} and the disk of {other_partition} are copies of one image, with the same UUIDs")]
     Clone { disk: String, other_partition: String },
     /// It is encrypted, and this initrd has no console on which to ask for the recovery key.
+    #[error("{reason}")]
     Locked { device: String, reason: String },
     /// Several partitions of the disk have the label for `/var`.
+    #[error("{disk} has several partitions labelled {VAR_LABEL}: {}", partitions.join(", "))]
     SeveralPartitions {
         /// The disk.
         disk: String,
@@ -23,6 +28,17 @@ pub enum VarError {
         partitions: Vec<String>,
     },
     /// The disk has too little free space for the partition.
+    #[error(
+        "{disk} has {} MiB, of which {} MiB are free behind its last partition. kubeboot needs {} MiB there: {} MiB \
+         for /var, {}{} MiB to encrypt it later, {} MiB for the partition table",
+        disk_bytes / MIB,
+        free_bytes / MIB,
+        (MIN_VAR_BYTES + next_image_bytes + LUKS_HEADER_BYTES + PARTITIONING_OVERHEAD_BYTES) / MIB,
+        MIN_VAR_BYTES / MIB,
+        if *next_image_bytes == 0 { String::new() } else { format!("{} MiB for the next image, ", next_image_bytes / MIB) },
+        LUKS_HEADER_BYTES / MIB,
+        PARTITIONING_OVERHEAD_BYTES / MIB
+    )]
     DiskTooSmall {
         /// The disk.
         disk: String,
@@ -36,6 +52,10 @@ pub enum VarError {
         sufficient_bytes: u64,
     },
     /// The disk has enough free space, but the partition was not created.
+    #[error(
+        "{disk} has room for a partition labelled {VAR_LABEL}, but no such partition{}",
+        repart_error.as_ref().map(|error| format!(". systemd-repart says: {error}")).unwrap_or_default()
+    )]
     NotCreated {
         /// The disk.
         disk: String,
@@ -43,8 +63,10 @@ pub enum VarError {
         repart_error: Option<String>,
     },
     /// An older kubeboot wrote it, as this evidence shows.
+    #[error("{0}")]
     Older(String),
     /// The file system has errors that e2fsck repairs only on request.
+    #[error("e2fsck found errors on {device} ({VAR_LABEL}) that it does not repair by itself: {fsck_output}")]
     Damaged {
         /// The partition.
         device: String,
@@ -52,6 +74,10 @@ pub enum VarError {
         fsck_output: String,
     },
     /// The file system can't be mounted.
+    #[error(
+        "{device} ({VAR_LABEL}) can't be mounted as ext4: {mount_error}{}",
+        fsck_error.as_ref().map(|error| format!(". e2fsck failed: {error}")).unwrap_or_default()
+    )]
     Unmountable {
         /// The partition.
         device: String,
@@ -89,7 +115,7 @@ impl VarError {
         };
         ErrorReport {
             summary: "This machine's state (/var) can't be found".to_owned(),
-            reasons: vec![self.reason()],
+            reasons: vec![self.to_string()],
             state: "Nothing was changed on any disk.".to_owned(),
             fix: vec![fix.to_owned()],
         }
@@ -110,13 +136,13 @@ impl VarError {
             ),
         };
         let state = "The disk was not changed: the missing partitions are created all at once.".to_owned();
-        ErrorReport { summary: summary.to_owned(), reasons: vec![self.reason()], state, fix: vec![fix] }
+        ErrorReport { summary: summary.to_owned(), reasons: vec![self.to_string()], state, fix: vec![fix] }
     }
 
     fn damaged_report(&self) -> ErrorReport {
         ErrorReport {
             summary: "This machine's state (/var) is damaged".to_owned(),
-            reasons: vec![self.reason()],
+            reasons: vec![self.to_string()],
             state: "It is not mounted, and it is never formatted again.".to_owned(),
             fix: vec![
                 "start the machine once with fsck.repair=yes on its kernel command line: it repairs what it can, \
@@ -125,54 +151,6 @@ impl VarError {
                 "or restore the disk from a backup,".to_owned(),
                 "or start over with a new disk.".to_owned(),
             ],
-        }
-    }
-
-    /// Describes the cause on one line.
-    fn reason(&self) -> String {
-        match self {
-            VarError::UnreadableDisk(reason) | VarError::Older(reason) | VarError::Locked { reason, .. } => {
-                reason.clone()
-            }
-            VarError::Clone { disk, other_partition } => {
-                format!("{disk} and the disk of {other_partition} are copies of one image, with the same UUIDs")
-            }
-            VarError::SeveralDisks(disks) => {
-                format!("the root and its hash tree are on {}: disks that carry the same image", disks.join(" and "))
-            }
-            VarError::SeveralPartitions { disk, partitions } => {
-                format!("{disk} has several partitions labelled {VAR_LABEL}: {}", partitions.join(", "))
-            }
-            VarError::DiskTooSmall { disk, disk_bytes, free_bytes, next_image_bytes, .. } => {
-                let next_image = match next_image_bytes {
-                    0 => String::new(),
-                    bytes => format!("{} MiB for the next image, ", bytes / MIB),
-                };
-                format!(
-                    "{disk} has {} MiB, of which {} MiB are free behind its last partition. kubeboot needs {} MiB \
-                     there: {} MiB for /var, {next_image}{} MiB to encrypt it later, {} MiB for the partition table",
-                    disk_bytes / MIB,
-                    free_bytes / MIB,
-                    (MIN_VAR_BYTES + next_image_bytes + LUKS_HEADER_BYTES + PARTITIONING_OVERHEAD_BYTES) / MIB,
-                    MIN_VAR_BYTES / MIB,
-                    LUKS_HEADER_BYTES / MIB,
-                    PARTITIONING_OVERHEAD_BYTES / MIB,
-                )
-            }
-            VarError::NotCreated { disk, repart_error } => {
-                let cause =
-                    repart_error.as_ref().map(|error| format!(". systemd-repart says: {error}")).unwrap_or_default();
-                format!("{disk} has room for a partition labelled {VAR_LABEL}, but no such partition{cause}")
-            }
-            VarError::Damaged { device, fsck_output } => {
-                format!(
-                    "e2fsck found errors on {device} ({VAR_LABEL}) that it does not repair by itself: {fsck_output}"
-                )
-            }
-            VarError::Unmountable { device, mount_error, fsck_error } => {
-                let check = fsck_error.as_ref().map(|error| format!(". e2fsck failed: {error}")).unwrap_or_default();
-                format!("{device} ({VAR_LABEL}) can't be mounted as ext4: {mount_error}{check}")
-            }
         }
     }
 }
