@@ -7,7 +7,7 @@
 
 use crate::certificates::UnixSeconds;
 use crate::certificates::shared_keys::SharedKey;
-use crate::plan::joined_node_spec::{RenewalScope, RoleFiles};
+use crate::plan::joined_node_spec::RenewalScope;
 use crate::plan::observed_files::ObservedFiles;
 use crate::plan::{JoinedNodeSpec, PlanStep, StateError, common_steps, control_plane_spec, joined_node_spec};
 
@@ -30,14 +30,9 @@ pub fn plan_join(
     observed: &ObservedFiles,
     now: UnixSeconds,
 ) -> Result<Vec<PlanStep>, StateError> {
+    let directories = control_plane_spec::CONTROL_PLANE_DIRECTORIES;
     // The control plane's own plan writes the kubeconfigs: they point to this machine's own API server.
-    joined_node_spec::plan_with_role_files(
-        spec,
-        observed,
-        now,
-        RenewalScope::Unusable,
-        &RoleFiles { directories: control_plane_spec::CONTROL_PLANE_DIRECTORIES, kubeconfigs: &[] },
-    )
+    joined_node_spec::plan_with_role_files(spec, observed, now, RenewalScope::Unusable, directories, Vec::new())
 }
 
 #[cfg(test)]

@@ -99,21 +99,7 @@ pub fn plan_joined_node(
     now: UnixSeconds,
     scope: RenewalScope,
 ) -> Result<Vec<PlanStep>, StateError> {
-    plan_with_role_files(
-        spec,
-        observed,
-        now,
-        scope,
-        &RoleFiles { directories: &[], kubeconfigs: &render_kubeconfigs() },
-    )
-}
-
-/// Files that only some roles have, in addition to those of every joined node.
-pub(super) struct RoleFiles<'a> {
-    /// Additional directories.
-    pub(super) directories: &'a [common_steps::DirectorySpec],
-    /// Paths and contents of the kubeconfigs that refer to certificate files.
-    pub(super) kubeconfigs: &'a [(&'static str, String)],
+    plan_with_role_files(spec, observed, now, scope, &[], render_kubeconfigs())
 }
 
 /// Plans to store a new grant without any new certificate: it has the API servers and the mesh key.
@@ -123,24 +109,26 @@ pub fn plan_grant_refresh(reason: &str) -> Vec<PlanStep> {
     steps
 }
 
-/// Plans the steps of a machine that joins, in any role.
+/// Plans the steps of a machine that joins, in any role. `directories` are those that only its role has. `kubeconfigs`
+/// are the paths and contents of its role's kubeconfigs that refer to certificate files.
 pub(super) fn plan_with_role_files(
     spec: &JoinedNodeSpec,
     observed: &ObservedFiles,
     now: UnixSeconds,
     scope: RenewalScope,
-    role_files: &RoleFiles<'_>,
+    directories: &[common_steps::DirectorySpec],
+    kubeconfigs: Vec<(&'static str, String)>,
 ) -> Result<Vec<PlanStep>, StateError> {
     common_steps::check_no_record_is_newer(observed)?;
     let planner = JoinedNodePlanner { spec, observed, now, has_joined: has_joined(observed) };
     let mut steps = common_steps::plan_temp_file_removal(observed);
-    steps.extend(common_steps::plan_directories(observed, role_files.directories));
+    steps.extend(common_steps::plan_directories(observed, directories));
     steps.extend(planner.plan_node_identity()?);
     steps.extend(planner.plan_node_key()?);
     common_steps::add_flush(&mut steps);
     // The node key is on disk before the machine asks a control plane.
     steps.extend(planner.plan_enrolment(scope)?);
-    steps.extend(common_steps::plan_kubeconfigs(observed, role_files.kubeconfigs.to_vec()));
+    steps.extend(common_steps::plan_kubeconfigs(observed, kubeconfigs));
     common_steps::add_flush(&mut steps);
     // Pinned settings mark the machine as a node, so everything else is on disk before.
     steps.extend(planner.plan_pinned_settings());
