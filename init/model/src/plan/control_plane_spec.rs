@@ -217,7 +217,7 @@ impl ControlPlanePlanner<'_> {
 
     /// Returns whether this machine is recorded as a voting etcd member. Such a member must not forget its votes.
     fn is_etcd_voter(&self) -> bool {
-        let record = file_checks::read_contents(self.observed, paths::ETCD_MEMBERSHIP).ok();
+        let record = self.observed.contents(paths::ETCD_MEMBERSHIP);
         record.and_then(|bytes| Membership::parse(bytes).ok()).is_some_and(|membership| membership.voter)
     }
 
@@ -250,8 +250,7 @@ impl ControlPlanePlanner<'_> {
             return Ok(Vec::new());
         }
         let mut steps = Vec::new();
-        let seed =
-            file_checks::read_contents(self.observed, paths::SEED).ok().and_then(|text| std::str::from_utf8(text).ok());
+        let seed = self.observed.contents(paths::SEED).and_then(|text| std::str::from_utf8(text).ok());
         let has_seed = seed.is_some_and(|text| matches!(Token::parse(text), Ok(Token::Seed(_))));
         if self.spec.given_bootstrap_key.is_none() && !has_seed {
             steps.push(PlanStep::Seed);
@@ -269,9 +268,7 @@ impl ControlPlanePlanner<'_> {
     /// Returns whether the bootstrap was interrupted, and the admin has given another seed since. The admin's
     /// tokens belong to the new seed. No machine has joined the cluster yet, so it is bootstrapped again.
     fn was_given_another_seed(&self) -> bool {
-        let record = file_checks::read_contents(self.observed, paths::CLUSTER_RECORD)
-            .ok()
-            .and_then(|bytes| ClusterRecord::parse(bytes).ok());
+        let record = self.observed.contents(paths::CLUSTER_RECORD).and_then(|bytes| ClusterRecord::parse(bytes).ok());
         let has_other_key = |record: ClusterRecord| {
             self.spec.given_bootstrap_key.is_some_and(|given| !record.has_bootstrap_key(&given))
         };

@@ -226,9 +226,7 @@ impl JoinedNodePlanner<'_> {
                 Ok(Err(malformed)) => return Some(CertificateError::Unreadable(malformed.to_string())),
                 Err(error) => return Some(error),
             };
-        let cluster = file_checks::read_contents(self.observed, paths::CLUSTER_RECORD)
-            .ok()
-            .and_then(|text| ClusterRecord::parse(text).ok());
+        let cluster = self.observed.contents(paths::CLUSTER_RECORD).and_then(|text| ClusterRecord::parse(text).ok());
         let cluster_id = cluster.as_ref().and_then(|cluster| decode_hex(&cluster.id)).unwrap_or_default();
         let identity_key = cluster.map(|cluster| cluster.identity_public_key()).unwrap_or_default();
         if !statement.describes(NodeRole::Worker, &self.spec.node.name, &self.node_public_key()) {
