@@ -31,14 +31,7 @@ pub struct SettingError {
 impl SettingError {
     /// Creates the error of a key that has an invalid value.
     pub fn invalid_value(key: &str, origin: &Origin, actual: &str, expected: impl Into<String>) -> Self {
-        SettingError {
-            key: Some(key.to_owned()),
-            origin: origin.clone(),
-            actual: quote_input(actual),
-            expected: expected.into(),
-            nearest_key: None,
-            fix: None,
-        }
+        SettingError::unexpected(origin.clone(), quote_input(actual), expected).with_key(key)
     }
 
     /// Creates the error of a source, or a part of one, that is not as expected. `actual` completes "found …".

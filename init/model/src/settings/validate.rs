@@ -338,14 +338,8 @@ impl Validator {
         match Token::parse(text) {
             Ok(token) => Some(token),
             Err(error) => {
-                self.problems.push(SettingError {
-                    key: Some(keys::TOKEN_KEY.to_owned()),
-                    origin,
-                    actual: error.to_string(),
-                    expected: Self::expected(keys::TOKEN_KEY).to_owned(),
-                    nearest_key: None,
-                    fix: None,
-                });
+                let problem = SettingError::unexpected(origin, error.to_string(), Self::expected(keys::TOKEN_KEY));
+                self.problems.push(problem.with_key(keys::TOKEN_KEY));
                 None
             }
         }
@@ -498,14 +492,9 @@ impl Validator {
             self.suggest_values(&[host.trim_end_matches(API_PORT_SUFFIX)], "");
         }
         if settings.role == Some(Role::Init) && token.is_some_and(|token| token.kind() != TokenKind::Seed) {
-            self.problems.push(SettingError {
-                key: Some(keys::TOKEN_KEY.to_owned()),
-                origin: self.origin(keys::TOKEN_KEY),
-                actual: "a join token".to_owned(),
-                expected: "a seed (kb1s-…), because role is init; or no token: the founder makes its own".to_owned(),
-                nearest_key: None,
-                fix: None,
-            });
+            let expected = "a seed (kb1s-…), because role is init; or no token: the founder makes its own";
+            let problem = SettingError::unexpected(self.origin(keys::TOKEN_KEY), "a join token", expected);
+            self.problems.push(problem.with_key(keys::TOKEN_KEY));
         }
     }
 

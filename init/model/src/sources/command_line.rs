@@ -23,14 +23,9 @@ pub fn parse_command_line(line: &[u8]) -> Fragment {
             continue;
         }
         let Some(value) = parameter.value else {
-            fragment.problems.push(SettingError {
-                key: Some(name.clone()),
-                origin: Origin::from_source(Source::KernelCommandLine),
-                actual: "no value".to_owned(),
-                expected: "a value, as in kubeboot.role=init".to_owned(),
-                nearest_key: None,
-                fix: None,
-            });
+            let origin = Origin::from_source(Source::KernelCommandLine);
+            let problem = SettingError::unexpected(origin, "no value", "a value, as in kubeboot.role=init");
+            fragment.problems.push(problem.with_key(&name));
             continue;
         };
         let value_type = keys::find_key(&name).map(|key| key.value_type);

@@ -58,14 +58,10 @@ pub fn read_setting(fragment: &mut Fragment, name: &str, node: &DocumentNode) {
             fragment.problems.push(problem.with_key(name));
         }
         None => {
-            fragment.problems.push(SettingError {
-                key: Some(name.to_owned()),
-                origin: Origin::at_line(&fragment.source, node.line),
-                actual: "a key that does not exist".to_owned(),
-                expected: "a key of the list in docs/settings.md".to_owned(),
-                nearest_key: keys::find_nearest_key(name),
-                fix: None,
-            });
+            let origin = Origin::at_line(&fragment.source, node.line);
+            let expected = "a key of the list in docs/settings.md";
+            let problem = SettingError::unexpected(origin, "a key that does not exist", expected).with_key(name);
+            fragment.problems.push(SettingError { nearest_key: keys::find_nearest_key(name), ..problem });
         }
     }
 }
