@@ -136,6 +136,7 @@ pub struct OsFragment {
 
 /// The merged values of all sources: each key has the value of the highest source that gives it. It has no `Debug`,
 /// because it may hold a token.
+#[derive(Default)]
 pub struct Inputs {
     /// Values by dotted key.
     pub values: BTreeMap<&'static str, SourcedValue>,
@@ -157,14 +158,7 @@ impl Inputs {
     /// files are joined, because user-data and the platform name different ones.
     pub fn merge(mut fragments: Vec<Fragment>) -> Inputs {
         fragments.sort_by_key(|fragment| fragment.source.rank());
-        let mut merged = Inputs {
-            values: BTreeMap::new(),
-            os: OsFragment::default(),
-            problems: Vec::new(),
-            warnings: Vec::new(),
-            unsupported_documents: Vec::new(),
-            remote_files: Vec::new(),
-        };
+        let mut merged = Inputs::default();
         for fragment in fragments {
             merged.warnings.extend(fragment.not_applied_warning());
             merged.unsupported_documents.extend(fragment.unsupported_documents);

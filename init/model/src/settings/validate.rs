@@ -256,12 +256,7 @@ impl Validator {
     }
 
     fn parse_text(&mut self, key: &'static str, is_valid: impl Fn(&str) -> bool) -> Option<String> {
-        let text = self.single_text(key)?;
-        if is_valid(&text) {
-            return Some(text);
-        }
-        self.add_error(key, &text, Self::expected(key));
-        None
+        self.parse_value(key, |text: &String| is_valid(text))
     }
 
     fn parse_name(&mut self) -> Option<String> {
