@@ -152,6 +152,14 @@ impl NetworkConfigReader<'_> {
         self.add_error(key, node.line, actual, expected);
     }
 
+    /// Returns `value`, which was parsed from `node`. If there is none, it reports the node as invalid.
+    fn require<T>(&mut self, value: Option<T>, key: &str, node: &DocumentNode, expected: &str) -> Option<T> {
+        if value.is_none() {
+            self.add_invalid_value(key, node, expected);
+        }
+        value
+    }
+
     fn add_error(&mut self, key: &str, line: Option<u32>, actual: String, expected: &str) {
         let mut problem = SettingError::unexpected(Origin::at_line(&self.fragment.source, line), actual, expected);
         problem.key = Some(format!("network-config {key}"));
@@ -219,26 +227,17 @@ impl NetworkConfigReader<'_> {
     }
 
     fn parse_flag(&mut self, key: &str, node: &DocumentNode) -> bool {
-        node.as_bool().unwrap_or_else(|| {
-            self.add_invalid_value(key, node, "true or false");
-            false
-        })
+        self.require(node.as_bool(), key, node, "true or false").unwrap_or(false)
     }
 
     fn parse_number(&mut self, key: &str, node: &DocumentNode, max: u32) -> Option<u32> {
         let number = node.as_text().and_then(|text| text.parse().ok()).filter(|number| *number <= max);
-        if number.is_none() {
-            self.add_invalid_value(key, node, &format!("a number from 0 to {max}"));
-        }
-        number
+        self.require(number, key, node, &format!("a number from 0 to {max}"))
     }
 
     fn parse_address(&mut self, key: &str, node: &DocumentNode) -> Option<IpAddr> {
         let address = node.as_text().and_then(|text| text.trim().parse().ok());
-        if address.is_none() {
-            self.add_invalid_value(key, node, "an IP address");
-        }
-        address
+        self.require(address, key, node, "an IP address")
     }
 
     /// Parses the addresses of a list, or of texts with spaces between the addresses.
@@ -268,10 +267,9 @@ impl NetworkConfigReader<'_> {
         node: &DocumentNode,
         default: impl Fn(IpAddr) -> Option<u8>,
     ) -> Option<(IpAddr, u8)> {
-        let Some((ip, prefix)) = node.as_text().and_then(|text| parse_cidr(text.trim(), default)) else {
-            self.add_invalid_value(key, node, "an address with its prefix length, such as 192.168.1.10/24");
-            return None;
-        };
+        let address = node.as_text().and_then(|text| parse_cidr(text.trim(), default));
+        let expected = "an address with its prefix length, such as 192.168.1.10/24";
+        let (ip, prefix) = self.require(address, key, node, expected)?;
         if ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_network_or_broadcast(ip, prefix) {
             let expected = "an address that a machine can have in its network, such as 192.168.1.10/24";
             self.add_invalid_value(key, node, expected);
@@ -283,10 +281,7 @@ impl NetworkConfigReader<'_> {
     /// Parses a network. Without a prefix length it is a single address.
     fn parse_network(&mut self, key: &str, node: &DocumentNode) -> Option<(IpAddr, u8)> {
         let network = node.as_text().and_then(|text| parse_cidr(text.trim(), |ip| Some(count_address_bits(ip))));
-        if network.is_none() {
-            self.add_invalid_value(key, node, "a network such as 10.0.0.0/8");
-        }
-        network
+        self.require(network, key, node, "a network such as 10.0.0.0/8")
     }
 
     /// Returns the items of a list, or a text as its only item.
@@ -328,18 +323,12 @@ impl NetworkConfigReader<'_> {
 
     fn parse_mac(&mut self, key: &str, node: &DocumentNode) -> Option<String> {
         let text = node.as_text().map(|text| text.to_ascii_lowercase().replace('-', ":")).filter(|text| is_mac(text));
-        if text.is_none() {
-            self.add_invalid_value(key, node, "a hardware address such as 52:54:00:12:34:56");
-        }
-        text
+        self.require(text, key, node, "a hardware address such as 52:54:00:12:34:56")
     }
 
     fn parse_interface_name(&mut self, key: &str, node: &DocumentNode) -> Option<String> {
         let text = node.as_text().filter(|text| is_interface_pattern(text)).map(str::to_owned);
-        if text.is_none() {
-            self.add_invalid_value(key, node, "an interface name of at most 15 characters, or a pattern with * and ?");
-        }
-        text
+        self.require(text, key, node, "an interface name of at most 15 characters, or a pattern with * and ?")
     }
 
     /// Checks rules that involve several keys: a network card has one entry, gateways are reachable, and virtual

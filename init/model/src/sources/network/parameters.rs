@@ -133,10 +133,7 @@ fn parse_value(
             return Some(addresses.join(" "));
         }
     };
-    if value.is_none() {
-        reader.add_invalid_value(key, node, &expected);
-    }
-    value
+    reader.require(value, key, node, &expected)
 }
 
 fn parse_flag(node: &DocumentNode) -> Option<bool> {

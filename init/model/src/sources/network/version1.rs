@@ -215,14 +215,8 @@ fn parse_separate_prefix(
     for key in ["prefix", "netmask"] {
         let Some(value) = node.get_given(key) else { continue };
         let length = value.as_text().and_then(parse_prefix_length);
-        if length.is_none() {
-            reader.add_invalid_value(
-                &format!("{group}.{key}"),
-                value,
-                "a prefix length such as 24, or a mask such as 255.255.255.0",
-            );
-        }
-        return length.map(Some).ok_or(());
+        let expected = "a prefix length such as 24, or a mask such as 255.255.255.0";
+        return reader.require(length, &format!("{group}.{key}"), value, expected).map(Some).ok_or(());
     }
     Ok(None)
 }
@@ -252,14 +246,12 @@ pub(super) fn parse_route(
         |ip: IpAddr| separate_prefix.or(Some(if ip.is_unspecified() { 0 } else { count_address_bits(ip) }));
     let to = match network.as_text().map(str::trim) {
         Some("default") => None,
-        text => match text.and_then(|text| parse_cidr(text, default_prefix)) {
-            Some((ip, 0)) if ip.is_unspecified() => None,
-            Some(cidr) => Some(cidr),
-            None => {
-                reader.add_invalid_value(&format!("{group}.network"), network, "a network such as 10.0.0.0/8");
-                return None;
-            }
-        },
+        text => {
+            let cidr = text.and_then(|text| parse_cidr(text, default_prefix));
+            let (ip, prefix) =
+                reader.require(cidr, &format!("{group}.network"), network, "a network such as 10.0.0.0/8")?;
+            (prefix != 0 || !ip.is_unspecified()).then_some((ip, prefix))
+        }
     };
     let (gateway, metric) = (node.get_given("gateway"), node.get_given("metric"));
     if to.is_none() && gateway.is_none() {
