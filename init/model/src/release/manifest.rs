@@ -15,6 +15,8 @@ use crate::text_form::impl_string_conversions;
 
 /// The only format so far. A release that an older kubeboot could misread gets a higher one.
 pub const FORMAT: u32 = 1;
+/// What a manifest contradicts if its own fields disagree.
+const ITSELF: &str = "itself";
 
 /// 32 bytes, written as hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -226,7 +228,6 @@ impl ReleaseManifest {
     }
 
     fn check_consistency(&self) -> Result<(), ManifestError> {
-        const ITSELF: &str = "itself";
         let verity = &self.verity;
         let block_size = BLOCK_SIZE as u64;
         ensure_equal(ITSELF, "kubernetes", &self.version.kubernetes(), &self.kubernetes)?;
@@ -241,26 +242,9 @@ impl ReleaseManifest {
         }
         ensure_equal(ITSELF, "verity.data_blocks", &blocks, &verity.data_blocks)?;
         ensure_equal(ITSELF, "verity.hash_offset", &(blocks * block_size), &verity.hash_offset)?;
-        if self.upgradable_from > self.version {
-            return Err(make_contradiction(
-                ITSELF,
-                "upgradable_from",
-                format!("at most {}", self.version),
-                self.upgradable_from,
-            ));
-        }
-        if self.lowest_allowed > self.version {
-            return Err(make_contradiction(
-                ITSELF,
-                "lowest_allowed",
-                format!("at most {}", self.version),
-                self.lowest_allowed,
-            ));
-        }
-        if self.os.min > self.os.max {
-            return Err(make_contradiction(ITSELF, "os.min", format!("at most {}", self.os.max), self.os.min));
-        }
-        Ok(())
+        ensure_at_most("upgradable_from", self.version, self.upgradable_from)?;
+        ensure_at_most("lowest_allowed", self.version, self.lowest_allowed)?;
+        ensure_at_most("os.min", self.os.max, self.os.min)
     }
 
     /// Checks that the image and its hash tree fill the file exactly up to the manifest.
@@ -280,6 +264,10 @@ fn ensure_equal<T: PartialEq + fmt::Display>(
     actual: &T,
 ) -> Result<(), ManifestError> {
     if expected == actual { Ok(()) } else { Err(make_contradiction(against, field, expected, actual)) }
+}
+
+fn ensure_at_most<T: PartialOrd + fmt::Display>(field: &'static str, max: T, actual: T) -> Result<(), ManifestError> {
+    if actual <= max { Ok(()) } else { Err(make_contradiction(ITSELF, field, format!("at most {max}"), actual)) }
 }
 
 fn make_contradiction(
