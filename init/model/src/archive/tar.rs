@@ -1,7 +1,7 @@
 //! Reads the members of a tar archive: POSIX.1-1988 ustar, GNU tar, and pax headers that set neither name nor size.
 //! Go's archive/tar finds the same members. Every other archive is an error.
 
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom};
 
 use crate::archive::ArchiveError;
 
@@ -99,21 +99,12 @@ impl<T: Read + Seek> TarReader<T> {
 
     /// Reads a block. Returns none at the end of the file.
     fn read_block(&mut self) -> Result<Option<Block>, ArchiveError> {
-        let mut block = EMPTY_BLOCK;
-        let mut filled = 0;
-        while filled < block.len() {
-            match self.archive.read(&mut block[filled..]) {
-                Ok(0) if filled == 0 => return Ok(None),
-                Ok(0) => {
-                    return Err(ArchiveError::UnsupportedTar(
-                        "a file whose length is not a multiple of 512".to_owned(),
-                    ));
-                }
-                Ok(count) => filled += count,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error.into()),
-            }
+        let mut bytes = Vec::new();
+        if self.archive.by_ref().take(BLOCK_SIZE).read_to_end(&mut bytes)? == 0 {
+            return Ok(None);
         }
+        let block = Block::try_from(bytes)
+            .map_err(|_| ArchiveError::UnsupportedTar("a file whose length is not a multiple of 512".to_owned()))?;
         Ok(Some(block))
     }
 }

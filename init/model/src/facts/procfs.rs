@@ -62,13 +62,9 @@ pub fn find_mount(text: &str, path: &str) -> Option<Mount> {
     let covers = |point: &str| {
         point == "/" || path.strip_prefix(point).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    let mut best: Option<Mount> = None;
-    for mount in text.lines().filter_map(parse_mount).filter(|mount| covers(&mount.mount_point)) {
-        if best.as_ref().is_none_or(|best| best.mount_point.len() <= mount.mount_point.len()) {
-            best = Some(mount);
-        }
-    }
-    best
+    // Of several mounts at one point, `max_by_key` returns the last, which hides the others.
+    let mounts = text.lines().filter_map(parse_mount).filter(|mount| covers(&mount.mount_point));
+    mounts.max_by_key(|mount| mount.mount_point.len())
 }
 
 fn parse_mount(line: &str) -> Option<Mount> {
