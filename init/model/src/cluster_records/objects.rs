@@ -61,16 +61,9 @@ pub fn format_removal_object_name(key: &[u8; 32]) -> String {
 pub fn build_removal(node: &NodeRecord, now: UnixSeconds) -> Value {
     // A removed control plane knows the cluster's keys anyway, so reserving its name would protect nothing.
     let reserved = (node.role == NodeRole::Worker).then_some(&node.name);
-    omit_nulls(json!({
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {
-            "name": format_removal_object_name(&node.public_key),
-            "namespace": NAMESPACE,
-            "labels": {KIND_LABEL: REMOVAL_KIND, ROLE_LABEL: format_role(node.role), RESERVED_NAME_LABEL: reserved},
-        },
-        "data": {"name": node.name, "role": format_role(node.role), "removed": format_time(now)},
-    }))
+    let labels = json!({KIND_LABEL: REMOVAL_KIND, ROLE_LABEL: format_role(node.role), RESERVED_NAME_LABEL: reserved});
+    let data = json!({"name": node.name, "role": format_role(node.role), "removed": format_time(now)});
+    build_config_map(&format_removal_object_name(&node.public_key), omit_nulls(labels), data, None)
 }
 
 /// Returns when a removal stops reserving the node's name: when a certificate from the time of the removal expires.
