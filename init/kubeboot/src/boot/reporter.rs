@@ -42,6 +42,7 @@ fn add_reset_parameter(root: &SystemRoot, report: &ErrorReport) -> ErrorReport {
 }
 
 /// Reports what a command does to the console and as events.
+#[derive(Default)]
 pub struct BootReporter {
     command: &'static str,
     console: Option<Console>,
@@ -73,7 +74,7 @@ impl BootReporter {
     }
 
     fn hold_after_failure(&mut self, root: &SystemRoot) {
-        self.previous_error = read_previous_error(root);
+        self.previous_error = files::try_read_json(&root.path(paths::LAST_ERROR));
         if self.previous_error.is_some()
             && let Some(console) = &mut self.console
         {
@@ -83,14 +84,7 @@ impl BootReporter {
 
     /// Returns a reporter without outputs, for commands that only inspect the machine.
     pub fn silent(command: &'static str) -> Self {
-        BootReporter {
-            command,
-            console: None,
-            events: None,
-            pending_lines: Vec::new(),
-            previous_error: None,
-            held_events: Vec::new(),
-        }
+        BootReporter { command, ..BootReporter::default() }
     }
 
     /// Opens the event log again, after its device was configured.
@@ -196,11 +190,6 @@ impl BootReporter {
         }
         error.exit
     }
-}
-
-/// Reads the error of the previous attempt. None if there is none or it can't be read.
-fn read_previous_error(root: &SystemRoot) -> Option<Value> {
-    serde_json::from_slice(&files::read_optional(&root.path(paths::LAST_ERROR)).ok()??).ok()
 }
 
 #[cfg(test)]

@@ -72,8 +72,7 @@ pub fn configure_system(root: &SystemRoot, settings: &OsSettings) -> Vec<String>
 
 /// Writes the files, time servers and networks that the settings name, in place of those of an earlier call.
 pub fn apply_os_settings(root: &SystemRoot, os: &OsSettings) -> OsChanges {
-    let record = std::fs::read(root.path(WRITTEN_FILES)).unwrap_or_default();
-    let earlier: Vec<String> = serde_json::from_slice(&record).unwrap_or_default();
+    let earlier: Vec<String> = files::try_read_json(&root.path(WRITTEN_FILES)).unwrap_or_default();
     let outdated_interfaces = list_outdated_interfaces(root, os, &earlier);
     let (removed, kept): (Vec<_>, Vec<_>) = earlier
         .into_iter()

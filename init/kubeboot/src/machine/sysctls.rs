@@ -17,7 +17,7 @@ const REPLACED_VALUES: &str = "/run/kubeboot/replaced-sysctls.json";
 const ACCEPTED_VALUES: &str = "/run/kubeboot/accepted-sysctls.json";
 
 fn read_values(root: &SystemRoot, path: &str) -> BTreeMap<String, String> {
-    serde_json::from_slice(&std::fs::read(root.path(path)).unwrap_or_default()).unwrap_or_default()
+    files::try_read_json(&root.path(path)).unwrap_or_default()
 }
 
 fn save_values(root: &SystemRoot, path: &str, values: &BTreeMap<String, String>) -> Result<(), HostError> {

@@ -133,8 +133,7 @@ fn configure_proxy(root: &SystemRoot, settings: &Settings) -> Result<Proxy, Host
         url.map(Url::parse).transpose().map_err(HostError::unexpected).context("the proxy's URL is not valid")
     };
     let (http, https) = (parse(settings.egress.http_proxy.as_deref())?, parse(settings.egress.https_proxy.as_deref())?);
-    let node = files::read_optional(&root.path(paths::NODE_IDENTITY)).ok().flatten();
-    let node = node.and_then(|record| serde_json::from_slice::<NodeIdentity>(&record).ok());
+    let node: Option<NodeIdentity> = files::try_read_json(&root.path(paths::NODE_IDENTITY));
     let direct = no_proxy::list_direct_hosts(settings, &node.map(|node| node.addresses()).unwrap_or_default());
     Ok(Proxy::custom(move |url| {
         let (host, port) = (url.host_str()?, url.port_or_known_default()?);

@@ -116,6 +116,11 @@ pub fn read_optional(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
+/// Reads a JSON file. Returns `None` if it does not exist, can't be read, or is damaged.
+pub fn try_read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
 /// Removes a file and syncs its directory. A file that does not exist is no error.
 ///
 /// # Errors

@@ -147,8 +147,7 @@ fn write_machine_id(real: &SystemRoot) -> Result<(), ErrorReport> {
 /// Writes the node's pinned name to `/etc/hostname`, if there is one. Otherwise the image's host name stays until
 /// `kubeboot boot` sets another.
 fn write_host_name(real: &SystemRoot) {
-    let pinned = files::read_optional(&real.path(paths::NODE_IDENTITY)).ok().flatten();
-    let node: Option<serde_json::Value> = pinned.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let node: Option<serde_json::Value> = files::try_read_json(&real.path(paths::NODE_IDENTITY));
     // `kubeboot boot` reports a damaged node.json, because it knows the fix.
     if let Some(name) = node.as_ref().and_then(|node| node.get("name")).and_then(|name| name.as_str())
         && let Err(report) = write_volatile_file(&real.path("/etc/hostname"), &format!("{name}\n"), 0o644)

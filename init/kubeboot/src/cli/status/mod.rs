@@ -62,10 +62,11 @@ pub struct Args {
 }
 
 /// How far the machine's setup has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum MachineState {
     /// The machine has no role.
+    #[default]
     NoRole,
     /// The boot unit is setting up the node.
     Starting,
@@ -78,7 +79,7 @@ enum MachineState {
 }
 
 /// Everything that `kubeboot status` shows.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct Status {
     state: MachineState,
@@ -171,23 +172,13 @@ fn choose_exit_code(status: &Status) -> Exit {
 
 fn gather_status(root: &SystemRoot, with_settings: bool) -> Status {
     let mut status = Status {
-        state: MachineState::NoRole,
         kubeboot: env!("CARGO_PKG_VERSION"),
         release: node::read_active_release(root).ok(),
-        slots: None,
         upgrade: supervisor_channel::read_progress(root),
-        cluster_upgrade: Vec::new(),
-        node: None,
-        checks: Vec::new(),
-        upkeep: Vec::new(),
-        balancer: read_file(root, paths::BALANCER_VIEW).and_then(|bytes| serde_json::from_slice(&bytes).ok()),
-        control_planes: Vec::new(),
-        unenforced_network_policies: Vec::new(),
-        certificates: Vec::new(),
+        balancer: files::try_read_json(&root.path(paths::BALANCER_VIEW)),
         now: clock::unix_seconds(),
-        settings: Vec::new(),
-        last_error: read_file(root, paths::LAST_ERROR).and_then(|bytes| serde_json::from_slice(&bytes).ok()),
-        problems: Vec::new(),
+        last_error: files::try_read_json(&root.path(paths::LAST_ERROR)),
+        ..Status::default()
     };
     match slot_table::read_slots(root) {
         Ok(table) => status.slots = Some(table),
@@ -287,10 +278,6 @@ fn add_node_status(root: &SystemRoot, this_node: &ThisNode, with_settings: bool,
         origins.extend(changed.map(|(key, _)| (key, Origin::from_source(Source::Revision))));
         status.settings = describe_settings(&this_node.settings, &origins);
     }
-}
-
-fn read_file(root: &SystemRoot, path: &str) -> Option<Vec<u8>> {
-    files::read_optional(&root.path(path)).ok().flatten()
 }
 
 #[cfg(test)]
