@@ -10,58 +10,42 @@ use serde_json::Value;
 use crate::cli::status::{MachineState, Status};
 
 pub(super) fn format_status(status: &Status) -> String {
-    let mut out = String::new();
-    out += &format_summary(status);
+    let mut out = format_summary(status);
     for (title, checks) in [("HEALTH", &status.checks), ("UPKEEP", &status.upkeep)] {
-        out.extend((!checks.is_empty()).then(|| format!("\n{title}\n")));
-        for check in checks {
-            out += &format!("  {} {:<12} {}\n", if check.pass { "ok  " } else { "FAIL" }, check.check, check.observed);
-        }
+        let mark = |pass: bool| if pass { "ok  " } else { "FAIL" };
+        let lines = checks.iter().map(|check| format!("{} {:<12} {}", mark(check.pass), check.check, check.observed));
+        out += &format_section(title, lines);
     }
     if let Some(view) = &status.balancer {
         out += "\nAPI SERVERS\n";
         view.servers.iter().for_each(|server| out += &format!("  {}\n", server.describe()));
     }
     if !status.control_planes.is_empty() {
-        out += "\nCONTROL PLANES\n";
-        for control_plane in &status.control_planes {
+        let lines = status.control_planes.iter().map(|control_plane| {
             let address = control_plane.address.map_or_else(String::new, |address| address.to_string());
-            out += &format!(
-                "  {} {:<24} {address}\n",
-                if control_plane.ready { "ok  " } else { "LOST" },
-                control_plane.name
-            );
-        }
+            format!("{} {:<24} {address}", if control_plane.ready { "ok  " } else { "LOST" }, control_plane.name)
+        });
+        out += &format_section("CONTROL PLANES", lines);
         describe_lost_control_planes(&status.control_planes).iter().for_each(|line| out += &format!("  {line}\n"));
     }
-    if !status.cluster_upgrade.is_empty() {
-        out += "\nCLUSTER UPGRADE\n";
-        status.cluster_upgrade.iter().for_each(|line| out += &format!("  {line}\n"));
-    }
-    if !status.unenforced_network_policies.is_empty() {
-        out += "\nNETWORK POLICIES\n";
-        describe_unenforced(&status.unenforced_network_policies).iter().for_each(|line| out += &format!("  {line}\n"));
-    }
+    out += &format_section("CLUSTER UPGRADE", status.cluster_upgrade.iter());
+    out += &format_section("NETWORK POLICIES", describe_unenforced(&status.unenforced_network_policies).iter());
     out += &format_slots(status);
-    if !status.certificates.is_empty() {
-        out += "\nCERTIFICATES\n";
-        for certificate in &status.certificates {
-            out += &format_certificate(certificate, status.now);
-        }
-    }
+    out += &format_section("CERTIFICATES", status.certificates.iter().map(|it| format_certificate(it, status.now)));
     if !status.settings.is_empty() {
         out.extend(status.slots.as_ref().map(render_history));
         out += "\nSETTINGS\n";
         status.settings.iter().for_each(|setting| out += &setting.to_line());
     }
-    if let Some(error) = &status.last_error {
-        out += &format!("\nLAST ERROR\n  {}\n", format_last_error(error));
-    }
-    if !status.problems.is_empty() {
-        out += "\nPROBLEMS\n";
-        status.problems.iter().for_each(|problem| out += &format!("  {problem}\n"));
-    }
+    out += &format_section("LAST ERROR", status.last_error.iter().map(format_last_error));
+    out += &format_section("PROBLEMS", status.problems.iter());
     out
+}
+
+/// Indents the lines below their title. Without lines, there is no title either.
+fn format_section(title: &str, lines: impl Iterator<Item = impl std::fmt::Display>) -> String {
+    let body: String = lines.map(|line| format!("  {line}\n")).collect();
+    if body.is_empty() { body } else { format!("\n{title}\n{body}") }
 }
 
 fn format_summary(status: &Status) -> String {
@@ -133,9 +117,9 @@ fn format_certificate(certificate: &CertificateStatus, now: u64) -> String {
                 }
                 _ => String::new(),
             };
-            format!("  {name:<28} {state}{renewal}\n")
+            format!("{name:<28} {state}{renewal}")
         }
-        _ => format!("  {name:<28} can't be read: {}\n", certificate.path),
+        _ => format!("{name:<28} can't be read: {}", certificate.path),
     }
 }
 
