@@ -138,7 +138,7 @@ pub fn save_typed_settings(
 /// Starts the unit that applies the typed settings, and waits for it at most for `limit`. After that the unit
 /// continues in the background.
 pub fn start_boot_unit(note: PrintNote, limit: Duration) -> Result<BootProgress, CommandError> {
-    match systemd::restart_unit(BOOT_UNIT, limit) {
+    match systemd::restart_units(&[BOOT_UNIT], Some(limit)) {
         Ok(()) => Ok(BootProgress::Configured),
         Err(_) if systemd::is_unit_starting(BOOT_UNIT) => {
             note("The boot continues in the background. The console shows its progress");

@@ -61,7 +61,7 @@ pub fn configure_system(root: &SystemRoot, settings: &OsSettings) -> Vec<String>
             // Until systemd-networkd has restarted, the state that it reports for its links is outdated.
             NETWORKD_SERVICE => systemd::restart_unit_if_running_and_wait(unit, RESTART_TIMEOUT),
             // These must take effect before the kubelet and containerd start.
-            MODULES_LOAD_SERVICE | SYSCTL_SERVICE => systemd::restart_unit(unit, RESTART_TIMEOUT),
+            MODULES_LOAD_SERVICE | SYSCTL_SERVICE => systemd::restart_units(&[unit], Some(RESTART_TIMEOUT)),
             unit => systemd::restart_unit_if_running(unit),
         };
         errors.extend(result.err().map(|error| format!("{unit} was not restarted for its new configuration: {error}")));

@@ -196,7 +196,7 @@ fn replace_static_pods(root: &SystemRoot, is_minor_step: bool) -> Result<(), Hos
         render_with_release(&["render", "--static-pods"])?;
         Ok(stop_static_pods(root, &POD_NAMES)?)
     });
-    systemd::restart_unit("kubelet", STEP_TIMEOUT)?;
+    systemd::restart_units(&["kubelet"], Some(STEP_TIMEOUT))?;
     replaced
 }
 

@@ -52,20 +52,14 @@ pub fn start_unit(unit: &str) -> Result<(), ProcessError> {
 /// # Errors
 /// `systemctl` fails, or the units take longer than `limit`.
 pub fn stop_units(units: &[&str], limit: Duration) -> Result<(), ProcessError> {
-    let mut arguments = vec!["stop"];
-    arguments.extend(units);
-    process::run_program("systemctl", &arguments, limit).map(drop)
+    process::run_program("systemctl", &[&["stop"], units].concat(), limit).map(drop)
 }
 
-/// Restarts a unit, or starts it if it is not running, and waits until it has started or failed.
+/// Restarts units in their own order, or starts those that are not running. With a `limit`, waits until they have
+/// started or failed.
 ///
 /// # Errors
-/// `systemctl` or the unit fails, or the unit takes longer than `limit`.
-pub fn restart_unit(unit: &str, limit: Duration) -> Result<(), ProcessError> {
-    process::run_program("systemctl", &["restart", unit], limit).map(drop)
-}
-
-/// Restarts units in their own order. With a `limit`, waits until they have started or failed.
+/// `systemctl` fails. With a `limit`, also if a unit fails or takes longer.
 pub fn restart_units(units: &[&str], limit: Option<Duration>) -> Result<(), ProcessError> {
     let command: &[&str] = if limit.is_some() { &["restart"] } else { &["restart", "--no-block"] };
     process::run_program("systemctl", &[command, units].concat(), limit.unwrap_or(SYSTEMCTL_TIMEOUT)).map(drop)
