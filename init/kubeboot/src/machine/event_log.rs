@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use model::paths;
 use model::timeline::{BootEvent, EventKind};
-use nix::libc;
 use nix::sys::termios::{self, SetArg};
 use tracing::warn;
 
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files};
+use crate::sys::{clock, files, terminals};
 
 /// Longest wait for a serial device that accepts no data, because nobody reads from it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,11 +88,7 @@ fn open_events_file(root: &SystemRoot) -> io::Result<File> {
 /// Opens a serial device in raw mode, without making it the controlling terminal. A line discipline that echoes or
 /// converts newlines would damage the JSON lines.
 fn open_serial_device(root: &SystemRoot, name: &str) -> io::Result<File> {
-    let device = OpenOptions::new()
-        .write(true)
-        .read(true)
-        .custom_flags(libc::O_NOCTTY | libc::O_NONBLOCK | libc::O_CLOEXEC)
-        .open(root.path("/dev").join(name))?;
+    let device = terminals::open_terminal(root, name)?;
     let mut settings = termios::tcgetattr(&device)?;
     termios::cfmakeraw(&mut settings);
     settings.control_flags |= termios::ControlFlags::CLOCAL;

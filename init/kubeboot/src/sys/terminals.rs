@@ -50,7 +50,7 @@ pub fn open_screen(root: &SystemRoot) -> Option<File> {
 }
 
 /// Neither the call nor a later write waits for a stuck serial line.
-fn open_terminal(root: &SystemRoot, name: &str) -> io::Result<File> {
+pub fn open_terminal(root: &SystemRoot, name: &str) -> io::Result<File> {
     let flags = libc::O_NOCTTY | libc::O_NONBLOCK;
     OpenOptions::new().read(true).write(true).custom_flags(flags).open(root.path("/dev").join(name))
 }
