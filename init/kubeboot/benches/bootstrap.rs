@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use kubeboot::machine::facts::{LatencyProbe, gather_facts_with};
 use kubeboot::node::node_files::{digest_startup_files, execute_steps, observe_node_files, write_rendered_files};
 use kubeboot::sources;
 use kubeboot::sys::clock;
@@ -63,7 +64,7 @@ fn measure_bootstrap() -> Duration {
 
 fn bootstrap_cluster(root: &SystemRoot) {
     let validated = sources::load_settings(root).unwrap_or_else(|problems| panic!("{problems:?}"));
-    let facts = kubeboot::machine::facts::gather_facts();
+    let facts = gather_facts_with(&SystemRoot::host(), LatencyProbe::NewNodesOnly);
     let node = NodeIdentity {
         name: facts::choose_node_name(&facts, &validated.settings),
         address: [192, 0, 2, 10].into(),

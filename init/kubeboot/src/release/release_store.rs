@@ -44,7 +44,7 @@ impl ReleaseStore {
         Ok(ReleaseStore {
             root: root.clone(),
             keys: releases::load_release_keys(root)?,
-            os_level: releases::read_os_level(root)?,
+            os_level: releases::read_os_image_info(root)?.level,
         })
     }
 

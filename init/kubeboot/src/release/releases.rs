@@ -88,20 +88,13 @@ pub fn read_running_os_image(root: &SystemRoot) -> Result<RunningOsImage, HostEr
     })
 }
 
-/// Returns the interface level of the OS image.
-///
-/// # Errors
-/// A message: the file is missing, or has no `level`.
-pub fn read_os_level(root: &SystemRoot) -> Result<u32, HostError> {
-    read_os_image_info(root).map(|os| os.level)
-}
-
 /// Returns whether people can log in on this image. False if its description is missing or does not say so.
 pub fn has_shell(root: &SystemRoot) -> bool {
     read_os_image_info(root).is_ok_and(|os| os.shell)
 }
 
-fn read_os_image_info(root: &SystemRoot) -> Result<OsImageInfo, HostError> {
+/// Reads the OS image's description of itself, which has its interface level.
+pub(super) fn read_os_image_info(root: &SystemRoot) -> Result<OsImageInfo, HostError> {
     let describe_error = |error: HostError| error.context(paths::OS_IMAGE_INFO).advise("Fix: rebuild the image");
     let text =
         std::fs::read_to_string(root.path(paths::OS_IMAGE_INFO)).map_err(|error| describe_error(error.into()))?;

@@ -37,11 +37,6 @@ pub enum LatencyProbe {
 }
 
 /// Gathers the facts of this machine. It never fails: a fact that can't be read contains the reason.
-pub fn gather_facts() -> Facts {
-    gather_facts_with(&SystemRoot::host(), LatencyProbe::NewNodesOnly)
-}
-
-/// Like [`gather_facts`], for any root directory and with a choice about the latency probe.
 pub fn gather_facts_with(root: &SystemRoot, probe: LatencyProbe) -> Facts {
     gather_facts_from(root, probe, network::list_ipv4_addresses())
 }

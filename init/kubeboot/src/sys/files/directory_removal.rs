@@ -69,7 +69,7 @@ pub fn clear_directory(folder: &Path, kept: &[&OsStr]) -> io::Result<()> {
 fn remove_contents(top: &impl AsFd, kept: &[&OsStr]) -> io::Result<()> {
     loop {
         let (mut left, mut progress) = (None, false);
-        for_each_entry(top, |name, kind| {
+        for_each_entry(top, |name, kind, _| {
             let shown_name = OsStr::from_bytes(name.to_bytes());
             if kept.contains(&shown_name) {
                 return Ok(());
@@ -98,7 +98,7 @@ fn remove_contents(top: &impl AsFd, kept: &[&OsStr]) -> io::Result<()> {
 fn flatten_directory(top: &impl AsFd, name: &CStr) -> io::Result<bool> {
     let folder = open_directory(top, name)?;
     let mut changed = false;
-    for_each_entry_with_inode(&folder, |inner, kind, inode| {
+    for_each_entry(&folder, |inner, kind, inode| {
         let gone = remove_leaf(&folder, inner, kind)?;
         changed |= gone || move_to_top(&folder, inner, top, inode)?;
         Ok(())
@@ -156,13 +156,9 @@ fn build_mount_point_error() -> io::Error {
     io::Error::new(ErrorKind::CrossesDevices, "expected nothing mounted there, found a mount point")
 }
 
-/// Calls `each` with the name and type of every entry except `.` and `..`. Does not collect them in memory.
-fn for_each_entry(folder: &impl AsFd, mut each: impl FnMut(&CStr, Option<Type>) -> io::Result<()>) -> io::Result<()> {
-    for_each_entry_with_inode(folder, |name, kind, _| each(name, kind))
-}
-
-/// Like [`for_each_entry`], and also passes the entry's inode number.
-fn for_each_entry_with_inode(
+/// Calls `each` with the name, type and inode number of every entry except `.` and `..`. Does not collect them in
+/// memory.
+fn for_each_entry(
     folder: &impl AsFd,
     mut each: impl FnMut(&CStr, Option<Type>, u64) -> io::Result<()>,
 ) -> io::Result<()> {

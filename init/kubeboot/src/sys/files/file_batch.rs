@@ -59,7 +59,7 @@ impl FileBatch {
         let disk = File::open(first.parent().unwrap_or(Path::new("/")))?;
         self.check_power_cut()?;
         flush_file_system(&disk)?;
-        self.rename_staged()?;
+        self.commit_volatile()?;
         flush_file_system(&disk)
     }
 
@@ -68,10 +68,6 @@ impl FileBatch {
     /// # Errors
     /// A rename fails.
     pub fn commit_volatile(&mut self) -> io::Result<()> {
-        self.rename_staged()
-    }
-
-    fn rename_staged(&mut self) -> io::Result<()> {
         for index in 0..self.staged.len() {
             self.check_power_cut()?;
             let path = &self.staged[index];
