@@ -93,7 +93,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
         return read_new_volume(root, reporter);
     };
     // Preflight found no error, so the boot may write to /var from here on.
-    mount_kubernetes_directories(root)?;
+    mount_kubernetes_directories(root).map_err(build_setup_error)?;
     if let Some(source) = settings.restore.as_ref().filter(|_| !config.is_node) {
         restore::restore_cluster(root, reporter, source, context.node(), &config.pinned)?;
         // The settings are the cluster's now, and pinned, so this happens once.
@@ -182,21 +182,19 @@ fn configure_event_device(root: &SystemRoot, reporter: &mut BootReporter, device
 
 /// Mounts `/etc/kubernetes` from `/var`. The static pods' manifests get a tmpfs instead, so only those rendered at
 /// this boot run.
-fn mount_kubernetes_directories(root: &SystemRoot) -> Result<(), CommandError> {
-    let failed =
-        |path: &str, error: std::io::Error| build_setup_error(HostError::from(error).context(format!("mount {path}")));
+fn mount_kubernetes_directories(root: &SystemRoot) -> Result<(), HostError> {
     let (state, etc, manifests) =
         (root.path(paths::KUBERNETES_STATE), root.path(paths::KUBERNETES), root.path(paths::MANIFESTS));
     for (path, mode) in [(&root.path(paths::STATE), 0o700), (&state, 0o755), (&etc, 0o755)] {
-        files::create_directory(path, mode).map_err(|error| failed(&path.to_string_lossy(), error))?;
+        files::create_directory(path, mode).context(format!("mount {}", path.display()))?;
     }
     if !mounts::is_mount_point(&etc) {
-        mounts::mount_bind(&state, &etc).map_err(|error| failed(paths::KUBERNETES, error))?;
+        mounts::mount_bind(&state, &etc).context(format!("mount {}", paths::KUBERNETES))?;
     }
     if !mounts::is_mount_point(&manifests) {
         files::create_directory(&manifests, 0o700)
             .and_then(|()| mounts::mount_tmpfs(&manifests, 0o700, "1m"))
-            .map_err(|error| failed(paths::MANIFESTS, error))?;
+            .context(format!("mount {}", paths::MANIFESTS))?;
     }
     Ok(())
 }

@@ -94,10 +94,8 @@ pub fn is_removed(root: &SystemRoot, key: &[u8]) -> Result<bool, HostError> {
 }
 
 fn read_file(root: &SystemRoot, file: &str) -> Result<String, HostError> {
-    match files::read_optional(&root.path(file)) {
-        Ok(contents) => Ok(String::from_utf8_lossy(&contents.unwrap_or_default()).into_owned()),
-        Err(error) => Err(error).context(format!("can't read {file}")),
-    }
+    let contents = files::read_optional(&root.path(file)).context(format!("can't read {file}"))?;
+    Ok(String::from_utf8_lossy(&contents.unwrap_or_default()).into_owned())
 }
 
 /// Drops removed admins from the settings.

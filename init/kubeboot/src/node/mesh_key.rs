@@ -13,13 +13,10 @@ use crate::sys::root::SystemRoot;
 /// # Errors
 /// The file does not exist, can't be read, or is damaged.
 pub fn read_mesh_key(root: &SystemRoot) -> Result<MeshKey, HostError> {
-    match files::read_optional(&root.path(paths::MESH_KEY)) {
-        Ok(Some(bytes)) => disk_format::decode_key(&Zeroizing::new(bytes))
-            .map_err(HostError::unexpected)
-            .context(format!("the mesh key in {} is damaged", paths::MESH_KEY)),
-        Ok(None) => Err(HostError::unexpected(format!("{} does not exist", paths::MESH_KEY))),
-        Err(error) => Err(error).context(format!("read {}", paths::MESH_KEY)),
-    }
+    let path = paths::MESH_KEY;
+    let bytes = files::read_optional(&root.path(path)).context(format!("read {path}"))?;
+    let bytes = Zeroizing::new(bytes.ok_or_else(|| HostError::unexpected(format!("{path} does not exist")))?);
+    disk_format::decode_key(&bytes).map_err(HostError::unexpected).context(format!("the mesh key in {path} is damaged"))
 }
 
 /// Returns whether `key` is newer than the one on disk, or the one on disk is damaged or missing.

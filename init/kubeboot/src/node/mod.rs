@@ -177,12 +177,9 @@ pub fn read_active_release(root: &SystemRoot) -> Result<ActiveRelease, HostError
 /// # Errors
 /// The file can't be read, or is damaged.
 pub fn read_membership(root: &SystemRoot) -> Result<Option<Membership>, HostError> {
-    let bytes = files::read_optional(&root.path(paths::ETCD_MEMBERSHIP));
-    let bytes = bytes.context(format!("read {}", paths::ETCD_MEMBERSHIP))?;
-    bytes
-        .map(|bytes| Membership::parse(&bytes))
-        .transpose()
-        .map_err(|error| describe_error(paths::ETCD_MEMBERSHIP, error))
+    let path = paths::ETCD_MEMBERSHIP;
+    let bytes = files::read_optional(&root.path(path)).context(format!("read {path}"))?;
+    bytes.map(|bytes| Membership::parse(&bytes)).transpose().map_err(|error| describe_error(path, error))
 }
 
 fn read_json<T: DeserializeOwned>(root: &SystemRoot, path: &str) -> Result<T, HostError> {
@@ -190,11 +187,8 @@ fn read_json<T: DeserializeOwned>(root: &SystemRoot, path: &str) -> Result<T, Ho
 }
 
 fn read_required_file(root: &SystemRoot, path: &str) -> Result<Vec<u8>, HostError> {
-    match files::read_optional(&root.path(path)) {
-        Ok(Some(bytes)) => Ok(bytes),
-        Ok(None) => Err(HostError::unexpected(format!("{path} does not exist: this machine is not a node yet"))),
-        Err(error) => Err(error).context(format!("can't read {path}")),
-    }
+    let bytes = files::read_optional(&root.path(path)).context(format!("can't read {path}"))?;
+    bytes.ok_or_else(|| HostError::unexpected(format!("{path} does not exist: this machine is not a node yet")))
 }
 
 fn describe_error(path: &str, error: ReadError) -> HostError {

@@ -127,9 +127,8 @@ pub fn write_rendered_files(
     context: &RenderContext<'_>,
     rendered_files: &[RenderedFile],
 ) -> Result<Vec<String>, HostError> {
-    let failed = |path: &str, error: io::Error| HostError::from(error).context(format!("write {path}"));
     for (path, mode) in kubernetes::list_config_directories(context) {
-        files::create_directory(&root.path(&path), mode).map_err(|error| failed(&path, error))?;
+        files::create_directory(&root.path(&path), mode).context(format!("write {path}"))?;
     }
     let mut written = Vec::new();
     let mut batch = FileBatch::default();
@@ -138,10 +137,10 @@ pub fn write_rendered_files(
         if std::fs::read(&target).is_ok_and(|existing| existing == contents.as_bytes()) {
             continue;
         }
-        batch.stage(&target, contents.as_bytes(), *mode).map_err(|error| failed(path, error))?;
+        batch.stage(&target, contents.as_bytes(), *mode).context(format!("write {path}"))?;
         written.push(path.clone());
     }
-    batch.commit_volatile().map_err(|error| failed("rendered files", error))?;
+    batch.commit_volatile().context("write rendered files")?;
     Ok(written)
 }
 
