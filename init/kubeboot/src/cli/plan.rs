@@ -37,7 +37,9 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 }
 
 fn print_plan(output: OutputFormat) -> Result<Exit, CommandError> {
-    let Some((steps, rendered)) = plan_changes(&SystemRoot::host())? else {
+    let (root, mut reporter) = (SystemRoot::host(), BootReporter::silent("plan"));
+    let config = load_effective_config(&root, &mut reporter, AddressWait::None)?;
+    let Some(role) = check_role(&config)? else {
         let report = ErrorReport {
             summary: "This machine has no role, so there is nothing to do".to_owned(),
             reasons: Vec::new(),
@@ -46,27 +48,15 @@ fn print_plan(output: OutputFormat) -> Result<Exit, CommandError> {
         };
         return Err(CommandError { exit: Exit::NoRole, report });
     };
+    let context = BootContext::gather(&root, &mut reporter, &config, role, AddressWait::None)?;
+    let steps = context.plan_steps(&root).map_err(|reason| build_state_error(&reason))?;
+    let steps: Vec<PlanStep> = steps.into_iter().map(redact_step).collect();
+    let render_context = context.render_context(&root, "").map_err(build_setup_error)?;
+    // Every boot renders these files.
+    let files = [kubernetes::render_boot_files(&render_context), kubernetes::render_agent_files(&render_context)];
+    let rendered: Vec<String> = files.into_iter().flatten().map(|file| file.path).collect();
     let text = format_plan(&steps, &rendered);
     print_text_or_json(output, &json!({"steps": steps, "rendered": rendered}), &text).map(|()| Exit::Success)
-}
-
-/// The steps, and the paths of the files that every boot renders.
-type PlannedChanges = (Vec<PlanStep>, Vec<String>);
-
-/// Returns `None` if the machine has no role.
-fn plan_changes(root: &SystemRoot) -> Result<Option<PlannedChanges>, CommandError> {
-    let mut reporter = BootReporter::silent("plan");
-    let config = load_effective_config(root, &mut reporter, AddressWait::None)?;
-    let Some(role) = check_role(&config)? else { return Ok(None) };
-    let context = BootContext::gather(root, &mut reporter, &config, role, AddressWait::None)?;
-    let steps = context.plan_steps(root).map_err(|reason| build_state_error(&reason))?;
-    let render_context = context.render_context(root, "").map_err(build_setup_error)?;
-    let steps = steps.into_iter().map(redact_step).collect();
-    let files = kubernetes::render_boot_files(&render_context)
-        .into_iter()
-        .chain(kubernetes::render_agent_files(&render_context));
-    let rendered = files.map(|file| file.path).collect();
-    Ok(Some((steps, rendered)))
 }
 
 /// Replaces the settings in a step, because they may contain a proxy's password, which must not reach a log.

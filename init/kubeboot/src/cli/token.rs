@@ -208,24 +208,11 @@ fn create_token(target: &Target, args: &CreateArgs) -> Result<(), CommandError> 
     let expires = recorded.expires.parse().map(|time: Timestamp| time.unix());
     let expires_at = expires.map_err(|_| failed("the control plane sent an invalid expiry time".to_owned()))?;
     let origin = TokenOrigin::Created { by: String::new() };
-    print_created_token(
-        &token,
-        &TokenRecord { role: args.role, public_key, expires_at, uses_left: uses, origin },
-        recorded.join,
-        args.output,
-    )
-}
-
-/// Prints the token to standard output, so that it can be redirected to a file, and its description to standard error.
-fn print_created_token(
-    token: &JoinToken,
-    record: &TokenRecord,
-    join: std::net::IpAddr,
-    output: OutputFormat,
-) -> Result<(), CommandError> {
-    let (text, join) = (token.to_text(), join.to_string());
-    if output == OutputFormat::Text {
-        eprint!("{}", tokens::describe_created_token(record, &join));
+    let record = TokenRecord { role: args.role, public_key, expires_at, uses_left: uses, origin };
+    let (text, join) = (token.to_text(), recorded.join.to_string());
+    if args.output == OutputFormat::Text {
+        // Only the token goes to standard output, so that it can be redirected to a file.
+        eprint!("{}", tokens::describe_created_token(&record, &join));
         return print_text(&zeroize::Zeroizing::new(format!("{}\n", text.as_str())));
     }
     let role = if record.role == NodeRole::Worker { Role::Worker } else { Role::ControlPlane };
