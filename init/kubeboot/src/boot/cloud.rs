@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use model::console_text::ErrorReport;
 use model::exit::{CommandError, Exit};
 use model::paths;
 use model::settings::platform::is_metadata_service_off;
@@ -121,13 +120,8 @@ fn retry_step<T>(
 }
 
 fn build_error(step: &str, reason: String, fix: &str) -> CommandError {
-    CommandError {
-        exit: Exit::Failure,
-        report: ErrorReport {
-            summary: "The exchange with this machine's platform failed".to_owned(),
-            reasons: vec![format!("can't {step}: {reason}")],
-            state: "No settings were saved.".to_owned(),
-            fix: vec![fix.to_owned(), "or give the settings in another way, with metadata-service=none.".to_owned()],
-        },
-    }
+    let summary = "The exchange with this machine's platform failed";
+    let mut error = CommandError::new(Exit::Failure, summary, format!("can't {step}: {reason}"), fix);
+    error.report.fix.push("or give the settings in another way, with metadata-service=none.".to_owned());
+    error.with_state("No settings were saved.")
 }

@@ -147,18 +147,11 @@ pub(super) fn find_older_record(root: &SystemRoot) -> Option<String> {
 
 /// Returns the error for pinned settings that can't be read.
 fn build_damaged_settings_error(reason: &str) -> CommandError {
-    CommandError {
-        exit: Exit::Damaged,
-        report: ErrorReport {
-            summary: format!("The settings that this node was set up with can't be read ({})", paths::PINNED_SETTINGS),
-            reasons: vec![reason.to_owned()],
-            state: "Nothing was changed.".to_owned(),
-            fix: vec![
-                "after a reset, join again, or restore a backup with kubeboot.restore= (docs/backup.md).".to_owned(),
-                "A reset erases this machine's state: kubeboot reset".to_owned(),
-            ],
-        },
-    }
+    let summary = format!("The settings that this node was set up with can't be read ({})", paths::PINNED_SETTINGS);
+    let fix = "after a reset, join again, or restore a backup with kubeboot.restore= (docs/backup.md).";
+    let mut error = CommandError::new(Exit::Damaged, &summary, reason, fix);
+    error.report.fix.push("A reset erases this machine's state: kubeboot reset".to_owned());
+    error
 }
 
 /// Returns the role from the settings, if they have one, and checks that the token fits it.

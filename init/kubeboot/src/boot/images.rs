@@ -177,19 +177,15 @@ fn validate_archive(contents: &ArchiveContents) -> Result<(), HostError> {
         return Err(HostError::unexpected("found an archive without images, expected at least one"));
     }
     for image in contents.images.iter().chain(&contents.ignored_images) {
-        match image.name.as_deref() {
-            None => return Err(HostError::unexpected("found an image without a name, expected REGISTRY/IMAGE:TAG")),
+        let problem = match image.name.as_deref() {
+            None => "found an image without a name, expected REGISTRY/IMAGE:TAG".to_owned(),
             Some(name) if !name.bytes().all(|byte| byte.is_ascii_graphic()) || name.len() > MAX_NAME_LENGTH => {
-                return Err(HostError::unexpected(format!(
-                    "found an image named {}, expected REGISTRY/IMAGE:TAG",
-                    quote_input(name)
-                )));
+                format!("found an image named {}, expected REGISTRY/IMAGE:TAG", quote_input(name))
             }
-            Some(name) if name.starts_with(OWN_REGISTRY) => {
-                return Err(HostError::unexpected(format!("{name} is kubeboot's own and is not replaced")));
-            }
-            Some(_) => {}
-        }
+            Some(name) if name.starts_with(OWN_REGISTRY) => format!("{name} is kubeboot's own and is not replaced"),
+            Some(_) => continue,
+        };
+        return Err(HostError::unexpected(problem));
     }
     Ok(())
 }

@@ -116,23 +116,20 @@ pub fn save_typed_settings(
     let all_settings =
         implied.chain(token.as_ref().map(|setting| setting.as_str())).chain(settings.iter().map(String::as_str));
     let document = manual::render_toml(all_settings).map_err(|problems| build_settings_error(&problems))?;
-    let error = match sources::store_manual_settings(root, &document) {
-        Ok(()) => {
-            // The user who typed this must see what is wrong, even if an earlier attempt reported the same error.
-            let _ = files::remove_file(&root.path(paths::LAST_ERROR));
-            return Ok(());
-        }
-        Err(ManualSettingsError::InvalidSettings(problems)) => build_settings_error(&problems),
-        Err(ManualSettingsError::AlreadySetUp) => {
+    sources::store_manual_settings(root, &document).map_err(|error| match error {
+        ManualSettingsError::InvalidSettings(problems) => build_settings_error(&problems),
+        ManualSettingsError::AlreadySetUp => {
             let reason = "its settings have been pinned since it became a node".to_owned();
             build_input_error("This machine is already set up", reason, "to start over: kubeboot --node ADDRESS reset")
         }
-        Err(ManualSettingsError::Write(error)) => {
+        ManualSettingsError::Write(error) => {
             let reason = format!("{}: {error}", paths::MANUAL_SETTINGS);
             build_input_error("The settings can't be saved", reason, "run it as root.")
         }
-    };
-    Err(error)
+    })?;
+    // The user who typed this must see what is wrong, even if an earlier attempt reported the same error.
+    let _ = files::remove_file(&root.path(paths::LAST_ERROR));
+    Ok(())
 }
 
 /// Starts the unit that applies the typed settings, and waits for it at most for `limit`. After that the unit

@@ -105,10 +105,8 @@ impl IssuedKubeconfig {
         };
         files::write_atomic(path, self.text.as_bytes(), 0o600).map_err(|error| {
             let reason = format!("{} can't be written: {error}", path.display());
-            let mut error =
-                build_error(Exit::Failure, "The kubeconfig was not saved", reason, "run it again, with another file.");
-            error.report.state = "The certificate was issued; its key is gone, so nobody can use it.".to_owned();
-            error
+            CommandError::new(Exit::Failure, "The kubeconfig was not saved", reason, "run it again, with another file.")
+                .with_state("The certificate was issued; its key is gone, so nobody can use it.")
         })
     }
 }
