@@ -13,7 +13,7 @@ use model::sources::{
 };
 use zeroize::Zeroizing;
 
-use crate::sources::{VOLUME_LABELS, read_volume};
+use crate::sources::{VOLUME_LABELS, open_input, read_volume};
 use crate::sys::error::{Context, HostError};
 use crate::sys::process::run_program;
 
@@ -113,10 +113,7 @@ fn read_file(path: &Path) -> io::Result<SecretBytes> {
 
 fn read_beginning(path: &Path, limit: u64) -> io::Result<SecretBytes> {
     let mut contents = Zeroizing::new(Vec::new());
-    match path == Path::new("-") {
-        true => io::stdin().lock().take(limit).read_to_end(&mut contents)?,
-        false => File::open(path)?.take(limit).read_to_end(&mut contents)?,
-    };
+    open_input(path)?.take(limit).read_to_end(&mut contents)?;
     Ok(contents)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use model::paths;
 
-use super::{VOLUME_LABELS, await_probed_devices, find_unprobed_device, list_block_devices};
+use super::{VOLUME_LABELS, await_probed_devices, find_unprobed_device, read_udev_records};
 use crate::machine::is_udev_busy;
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
@@ -82,11 +82,6 @@ fn is_usb_storage_pending(root: &SystemRoot) -> bool {
     resolve("/sys/bus/usb/devices")
         .filter(|device| fs::read_to_string(device.join("bInterfaceClass")).is_ok_and(|class| class.trim() == "08"))
         .any(|device| !resolve("/sys/block").any(|disk| disk.starts_with(&device)))
-}
-
-/// Returns each block device's name, and its file of udev's database.
-fn read_udev_records(root: &SystemRoot) -> impl Iterator<Item = (String, String)> {
-    list_block_devices(root).into_iter().filter_map(|(name, file)| Some((name, fs::read_to_string(file).ok()?)))
 }
 
 fn find_property<'a>(record: &'a str, name: &str) -> Option<&'a str> {

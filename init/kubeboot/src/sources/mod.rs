@@ -147,16 +147,16 @@ pub fn read_public_key_file(path: &Path) -> io::Result<Zeroizing<String>> {
 /// Reads a text file of at most `max_length` bytes, or standard input for `-`.
 fn read_text_file(path: &Path, max_length: usize) -> io::Result<Zeroizing<String>> {
     let mut text = Zeroizing::new(String::new());
-    let limit = max_length as u64 + 1;
-    if path == Path::new("-") {
-        io::stdin().lock().take(limit).read_to_string(&mut text)?;
-    } else {
-        File::open(path)?.take(limit).read_to_string(&mut text)?;
-    }
+    open_input(path)?.take(max_length as u64 + 1).read_to_string(&mut text)?;
     if text.len() > max_length {
         return Err(io::Error::new(ErrorKind::FileTooLarge, format!("it is longer than {max_length} bytes")));
     }
     Ok(Zeroizing::new(text.trim().to_owned()))
+}
+
+/// Opens a file, or standard input for `-`.
+fn open_input(path: &Path) -> io::Result<Box<dyn io::Read>> {
+    if path == Path::new("-") { Ok(Box::new(io::stdin().lock())) } else { Ok(Box::new(File::open(path)?)) }
 }
 
 /// Why settings that were typed on the machine were rejected.
@@ -168,11 +168,6 @@ pub enum ManualSettingsError {
     InvalidSettings(Vec<SettingError>),
     /// [`paths::MANUAL_SETTINGS`] can't be written.
     Write(io::Error),
-}
-
-fn build_read_error(source: Source, path: &Path, error: &io::Error) -> SettingError {
-    let actual = format!("{}, which can't be read: {error}", path.display());
-    SettingError::unexpected(Origin::from_source(source), actual, format!("a file of at most {MAX_SOURCE_BYTES} bytes"))
 }
 
 fn read_source_file(gathered: &mut RawSources, source: Source, path: &Path) -> Option<SecretBytes> {
@@ -189,7 +184,9 @@ fn record_read_error(
     result: io::Result<Option<SecretBytes>>,
 ) -> Option<SecretBytes> {
     result.unwrap_or_else(|error| {
-        gathered.problems.push(build_read_error(source, path, &error));
+        let actual = format!("{}, which can't be read: {error}", path.display());
+        let expected = format!("a file of at most {MAX_SOURCE_BYTES} bytes");
+        gathered.problems.push(SettingError::unexpected(Origin::from_source(source), actual, expected));
         None
     })
 }
@@ -266,9 +263,7 @@ fn gather_credentials(gathered: &mut RawSources, root: &SystemRoot) {
 fn find_devices_by_label(root: &SystemRoot, label: &str) -> Vec<PathBuf> {
     let linked = std::fs::canonicalize(root.path(BY_LABEL_DIR).join(label));
     let property = format!("E:ID_FS_LABEL={label}");
-    let with_label = list_block_devices(root).into_iter().filter(|(_, database_file)| {
-        std::fs::read_to_string(database_file).is_ok_and(|text| text.lines().any(|line| line == property))
-    });
+    let with_label = read_udev_records(root).filter(|(_, record)| record.lines().any(|line| line == property));
     let mut devices: Vec<PathBuf> = linked.into_iter().collect();
     for (name, _) in with_label {
         let device = root.path("/dev").join(name);
@@ -341,6 +336,11 @@ fn list_block_devices(root: &SystemRoot) -> Vec<(String, PathBuf)> {
         .collect();
     devices.sort();
     devices
+}
+
+/// Returns each block device's name, and its file of udev's database.
+fn read_udev_records(root: &SystemRoot) -> impl Iterator<Item = (String, String)> {
+    list_block_devices(root).into_iter().filter_map(|(name, file)| Some((name, std::fs::read_to_string(file).ok()?)))
 }
 
 /// The mount point of a volume. Unmounts it on drop.
