@@ -6,7 +6,7 @@ use model::certificates::{LeafCertificate, UnixSeconds};
 use model::kubernetes::{RenderContext, kubelet, static_pods};
 use model::paths;
 use model::plan::joined_node_spec::{RenewalScope, plan_grant_refresh, plan_joined_node, split_at_enrolment};
-use model::plan::{ControlPlaneSpec, JoinedNodeSpec, PlanStep};
+use model::plan::{self, ControlPlaneSpec, JoinedNodeSpec, PlanStep};
 use model::timeline::EventKind;
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::join_handshake::Credential;
@@ -168,12 +168,15 @@ pub fn build_joined_node_spec(this_node: &ThisNode) -> JoinedNodeSpec {
     JoinedNodeSpec { node: this_node.node.clone() }
 }
 
-/// Returns every certificate of the node, and the time at which their validity was checked.
+/// Returns every certificate of the node and its admins, and the time at which their validity was checked.
 pub fn list_certificates(root: &SystemRoot, this_node: &ThisNode) -> (Vec<CertificateStatus>, UnixSeconds) {
-    match this_node.is_control_plane() {
-        true => node_files::list_certificates(root, &build_control_plane_spec(this_node)),
-        false => joined_node_files::list_certificates(root, &build_joined_node_spec(this_node)),
+    let now = clock::unix_seconds();
+    if this_node.is_control_plane() {
+        let spec = build_control_plane_spec(this_node);
+        return (plan::list_control_plane_certificates(&spec, &node_files::observe_node_files(root, &spec), now), now);
     }
+    let observed = joined_node_files::observe_node_files(root, &build_joined_node_spec(this_node));
+    (plan::list_worker_certificates(&observed, now), now)
 }
 
 /// Returns the desired state of a control plane's files, from the settings and the node's identity.

@@ -30,7 +30,7 @@ use crate::boot::reporter::{BootReporter, build_state_error};
 use crate::boot::{download_remote_files, revision};
 use crate::machine::facts::{LatencyProbe, await_address, await_time_server, gather_facts_with};
 use crate::machine::pci::describe_cards_without_driver;
-use crate::node::{admin_cache, joined_node_files, node_files, read_active_release, read_membership};
+use crate::node::{admin_cache, joined_node_files, node_files, observe, read_active_release, read_membership};
 use crate::sources;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
@@ -316,11 +316,8 @@ impl BootContext {
                     RenewalScope::Unusable,
                 ),
                 (NodeRole::ControlPlane, Some(_)) => {
-                    let observed = joined_node_files::observe_paths(
-                        root,
-                        &plan::control_plane_join::list_observed_paths(&member.spec),
-                    );
-                    plan::control_plane_join::plan_join(&member.spec, &observed, now)
+                    let paths = plan::control_plane_join::list_observed_paths(&member.spec);
+                    plan::control_plane_join::plan_join(&member.spec, &observe::observe_files(root, paths), now)
                 }
                 (NodeRole::ControlPlane, None) => {
                     let spec = member.control_plane_spec();

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use model::certificates::expiry::CertificateStatus;
-use model::certificates::{AdminKey, CertificateAuthority, UnixSeconds, admin};
+use model::certificates::{AdminKey, CertificateAuthority, admin};
 use model::hex::encode_hex;
 use model::kubernetes::{self, RenderContext, RenderedFile, static_pods};
 use model::paths;
@@ -48,7 +47,7 @@ pub fn observe_node_files(root: &SystemRoot, spec: &ControlPlaneSpec) -> Observe
         path.file_name()?.to_str().map(|name| format!("{}/{name}", admin::ADMIN_CERTIFICATE_DIRECTORY))
     };
     paths.extend(certificates.into_iter().filter_map(to_path));
-    let mut observed = observe::observe_files(root, paths.iter().map(String::as_str));
+    let mut observed = observe::observe_files(root, paths);
     observed.set_etcd(observe::measure_etcd_data(root));
     observed
 }
@@ -81,13 +80,6 @@ pub fn renew_control_plane_files(root: &SystemRoot, spec: &ControlPlaneSpec) -> 
     steps.retain(|step| !matches!(step, PlanStep::Remove { path, .. } if path == paths::ETCD_MEMBER));
     execute_steps(root, spec, &steps, None, |_, _| {})?;
     Ok(steps)
-}
-
-/// Lists every certificate of the node and its admins, and the current time. `kubeboot status` and the agent's
-/// timer use it.
-pub fn list_certificates(root: &SystemRoot, spec: &ControlPlaneSpec) -> (Vec<CertificateStatus>, UnixSeconds) {
-    let now = clock::unix_seconds();
-    (plan::list_control_plane_certificates(spec, &observe_node_files(root, spec), now), now)
 }
 
 /// Computes for each static pod a digest of the files that the pod reads only at its start, its program among them.

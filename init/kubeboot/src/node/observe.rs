@@ -1,6 +1,6 @@
 //! Reads what is on disk into [`ObservedFiles`], from which the plan makes its decisions.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -17,10 +17,10 @@ use crate::sys::root::SystemRoot;
 const MAX_FILE_SIZE: u64 = 4 << 20;
 
 /// Observes what is at each of the paths.
-pub fn observe_files<'a>(root: &SystemRoot, paths: impl IntoIterator<Item = &'a str>) -> ObservedFiles {
+pub fn observe_files(root: &SystemRoot, paths: impl IntoIterator<Item = impl AsRef<str>>) -> ObservedFiles {
     let mut observed = ObservedFiles::default();
     for path in paths {
-        observed.insert(path, observe_entry(&root.path(path)));
+        observed.insert(path.as_ref(), observe_entry(&root.path(path.as_ref())));
     }
     observed
 }
@@ -82,20 +82,18 @@ fn read_entry(path: &Path) -> io::Result<ObservedEntry> {
     }
     if metadata.is_symlink() {
         let target = std::fs::read_link(path)?.to_string_lossy().into_owned();
-        let contents = std::fs::metadata(path)
-            .and_then(|target_metadata| read_contents(path, target_metadata.len(), target_metadata.is_file()))
-            .ok();
+        let contents = std::fs::metadata(path).and_then(|metadata| read_contents(path, &metadata)).ok();
         return Ok(ObservedEntry::Link { target, contents });
     }
-    Ok(ObservedEntry::File { mode, contents: read_contents(path, metadata.len(), metadata.is_file())? })
+    Ok(ObservedEntry::File { mode, contents: read_contents(path, &metadata)? })
 }
 
-fn read_contents(path: &Path, length: u64, is_regular: bool) -> io::Result<Zeroizing<Vec<u8>>> {
-    if !is_regular {
+fn read_contents(path: &Path, metadata: &Metadata) -> io::Result<Zeroizing<Vec<u8>>> {
+    if !metadata.is_file() {
         return Err(io::Error::other("expected a regular file"));
     }
-    if length > MAX_FILE_SIZE {
-        return Err(io::Error::other(format!("expected at most {MAX_FILE_SIZE} bytes, found {length}")));
+    if metadata.len() > MAX_FILE_SIZE {
+        return Err(io::Error::other(format!("expected at most {MAX_FILE_SIZE} bytes, found {}", metadata.len())));
     }
     std::fs::read(path).map(Zeroizing::new)
 }

@@ -23,8 +23,8 @@ use zeroize::Zeroizing;
 
 use crate::etcd;
 use crate::node::execute::{EnrolmentResult, PlanExecutor};
-use crate::node::joined_node_files::observe_paths;
 use crate::node::keys::{self, CertificateSigner};
+use crate::node::observe::observe_files;
 use crate::node::{node_files, read_membership};
 use crate::sys::error::HostError;
 use crate::sys::files::disk_space;
@@ -145,7 +145,7 @@ impl BootstrappedCluster {
         if !root.path(paths::PINNED_SETTINGS).exists() {
             let steps = control_plane_join::plan_join(
                 &joined_spec,
-                &observe_paths(root, &control_plane_join::list_observed_paths(&joined_spec)),
+                &observe_files(root, control_plane_join::list_observed_paths(&joined_spec)),
                 NOW,
             )
             .unwrap();

@@ -4,9 +4,7 @@
 
 use std::time::Duration;
 
-use model::certificates::UnixSeconds;
-use model::certificates::expiry::CertificateStatus;
-use model::plan::{self, JoinedNodeSpec, ObservedFiles, PlanStep};
+use model::plan::{JoinedNodeSpec, ObservedFiles, PlanStep};
 
 use crate::node::execute::{EnrolmentResult, PlanExecutor, StepError};
 use crate::node::observe;
@@ -15,12 +13,7 @@ use crate::sys::root::SystemRoot;
 
 /// Reads the state of all files that the plan for a joined node depends on.
 pub fn observe_node_files(root: &SystemRoot, spec: &JoinedNodeSpec) -> ObservedFiles {
-    observe_paths(root, &spec.observed_paths())
-}
-
-/// Reads the state of the files at `paths`.
-pub fn observe_paths(root: &SystemRoot, paths: &[String]) -> ObservedFiles {
-    observe::observe_files(root, paths.iter().map(String::as_str))
+    observe::observe_files(root, spec.observed_paths())
 }
 
 /// Executes a plan or a part of it. Steps that store a control plane's grant need `enrolment`. Calls `on_step` after
@@ -40,12 +33,6 @@ pub fn execute_steps(
         executor = executor.with_enrolment(enrolment);
     }
     executor.run(steps, on_step)
-}
-
-/// Returns every certificate of the node, for `kubeboot status`, and the time at which their validity was checked.
-pub fn list_certificates(root: &SystemRoot, spec: &JoinedNodeSpec) -> (Vec<CertificateStatus>, UnixSeconds) {
-    let now = clock::unix_seconds();
-    (plan::list_worker_certificates(&observe_node_files(root, spec), now), now)
 }
 
 #[cfg(test)]

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
 use model::certificates::signing_request::check_node_requests;
-use model::certificates::{CertificateAuthority, DAY, verification};
+use model::certificates::{CertificateAuthority, DAY, UnixSeconds, verification};
 use model::cluster_records::NodeRecord;
 use model::cluster_records::statement::NodeStatement;
 use model::kubernetes::sample;
 use model::paths;
-use model::plan::StateError;
 use model::plan::joined_node_spec::{
     RenewalScope, WORKER_AUTHORITIES, plan_grant_refresh, plan_joined_node, split_at_enrolment,
 };
+use model::plan::{StateError, list_worker_certificates};
 use model::records::{ClusterRecord, NodeIdentity};
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
@@ -266,7 +266,7 @@ fn clock_that_is_behind_stops_the_boot() {
 fn worker_certificates_are_listed_with_their_validity() {
     let ((_folder, root), cluster) = (create_test_machine(), TestCluster::new());
     join_cluster(&root, &cluster, NOW);
-    let (certificates, _) = list_certificates(&root, &make_worker_spec());
+    let certificates = list_worker_certificates(&observe_node_files(&root, &make_worker_spec()), clock::unix_seconds());
     let names: Vec<&str> = certificates
         .iter()
         .filter(|certificate| certificate.validity.is_some())

@@ -6,7 +6,7 @@ mod renewals;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
-use model::certificates::{DAY, LeafCertificate};
+use model::certificates::{DAY, LeafCertificate, UnixSeconds};
 use model::kubernetes::sample;
 use model::plan::StateError;
 use model::records::{ClusterRecord, NodeIdentity};
