@@ -42,11 +42,8 @@ pub fn lock_node_files(root: &SystemRoot) -> Result<Flock<std::fs::File>, HostEr
 pub fn observe_node_files(root: &SystemRoot, spec: &ControlPlaneSpec) -> ObservedFiles {
     let mut paths = spec.observed_paths();
     // Includes the certificates of admins that the settings no longer name.
-    let certificates = files::list_directory(&root.path(admin::ADMIN_CERTIFICATE_DIRECTORY)).unwrap_or_default();
-    let to_path = |path: std::path::PathBuf| {
-        path.file_name()?.to_str().map(|name| format!("{}/{name}", admin::ADMIN_CERTIFICATE_DIRECTORY))
-    };
-    paths.extend(certificates.into_iter().filter_map(to_path));
+    let folder = admin::ADMIN_CERTIFICATE_DIRECTORY;
+    paths.extend(files::list_file_names(&root.path(folder)).iter().map(|name| format!("{folder}/{name}")));
     let mut observed = observe::observe_files(root, paths);
     observed.set_etcd(observe::measure_etcd_data(root));
     observed

@@ -325,17 +325,14 @@ fn find_unprobed_device(root: &SystemRoot) -> Option<String> {
 
 /// Returns the block devices that may carry a volume, each with the file that udev writes after probing it.
 fn list_block_devices(root: &SystemRoot) -> Vec<(String, PathBuf)> {
-    let Ok(entries) = std::fs::read_dir(root.path("/sys/class/block")) else { return Vec::new() };
-    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let mut devices: Vec<(String, PathBuf)> = names
+    files::list_file_names(&root.path("/sys/class/block"))
+        .into_iter()
         .filter(|name| !IGNORED_DEVICE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
         .filter_map(|name| {
             let number = std::fs::read_to_string(root.path("/sys/class/block").join(&name).join("dev")).ok()?;
             (!number.is_empty()).then(|| (name, root.path("/run/udev/data").join(format!("b{}", number.trim()))))
         })
-        .collect();
-    devices.sort();
-    devices
+        .collect()
 }
 
 /// Returns each block device's name, and its file of udev's database.

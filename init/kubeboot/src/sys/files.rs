@@ -79,6 +79,14 @@ pub fn list_directory(folder: &Path) -> io::Result<Vec<PathBuf>> {
     std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect()
 }
 
+/// Lists the file names in a directory, sorted. Returns none if the directory can't be read.
+pub fn list_file_names(folder: &Path) -> Vec<String> {
+    let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
+    let mut names: Vec<String> = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+    names.sort_unstable();
+    names
+}
+
 /// Returns whether `path` exists. Does not follow symlinks.
 pub fn exists(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok()

@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
 use std::time::Duration;
 
 use model::facts::{Clock, Dmi, Fact, Facts, MachineId, Network, NodeAddress, OTHER_LINKS_TIMEOUT, procfs};
@@ -250,12 +249,4 @@ pub fn list_name_servers(root: &SystemRoot) -> Fact<Vec<std::net::IpAddr>> {
         }
         servers => servers.into(),
     }
-}
-
-/// Lists the file names in a directory, sorted. Returns none if the directory can't be read.
-fn list_file_names(path: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(path) else { return Vec::new() };
-    let mut names: Vec<String> = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
-    names.sort_unstable();
-    names
 }
