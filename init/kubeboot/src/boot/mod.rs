@@ -76,7 +76,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     };
     let settings = &config.settings;
     configure_event_device(root, reporter, settings.report.as_deref());
-    configure_operating_system(root, reporter, &settings.combine_os_settings());
+    os::configure_system(root, &settings.combine_os_settings()).iter().for_each(|problem| reporter.note(problem));
     sysctls::apply_sysctls(root, &settings.programs.sysctls).iter().for_each(|problem| reporter.note(problem));
     let Some(role) = check_role(&config)? else {
         systemd::notify_status("no role was given: asking on the console");
@@ -157,17 +157,14 @@ fn read_new_volume(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exi
 }
 
 fn report_configuration(root: &SystemRoot, reporter: &mut BootReporter, goal: &BootGoal) {
-    match goal {
-        BootGoal::Founder { spec, .. } => report_admins(root, reporter, spec),
+    let events = match goal {
+        BootGoal::Founder { spec, .. } => node_files::list_admin_events(root, spec),
         BootGoal::JoinedNode(member) if member.role == NodeRole::ControlPlane => {
-            report_admins(root, reporter, &member.control_plane_spec());
+            node_files::list_admin_events(root, &member.control_plane_spec())
         }
-        BootGoal::JoinedNode(member) => joining::report_rejected_labels(reporter, member),
-    }
-}
-
-fn report_admins(root: &SystemRoot, reporter: &mut BootReporter, spec: &ControlPlaneSpec) {
-    node_files::list_admin_events(root, spec).into_iter().for_each(|event| reporter.emit(event));
+        BootGoal::JoinedNode(member) => return joining::report_rejected_labels(reporter, member),
+    };
+    events.into_iter().for_each(|event| reporter.emit(event));
 }
 
 /// Sends the events of this boot to a serial device, including those recorded before.
@@ -197,10 +194,6 @@ fn mount_kubernetes_directories(root: &SystemRoot) -> Result<(), HostError> {
             .context(format!("mount {}", paths::MANIFESTS))?;
     }
     Ok(())
-}
-
-fn configure_operating_system(root: &SystemRoot, reporter: &mut BootReporter, settings: &model::settings::OsSettings) {
-    os::configure_system(root, settings).iter().for_each(|problem| reporter.note(problem));
 }
 
 /// Compares the desired state with the machine, and executes the steps that are missing.

@@ -7,7 +7,8 @@ use model::exit::{CommandError, Exit};
 use model::settings::{OsFragment, OsSettings, file_policy};
 use model::sources::{RawSources, parse_sources};
 
-use crate::boot::{AddressWait, BootReporter, configure_operating_system};
+use crate::boot::{AddressWait, BootReporter};
+use crate::machine::os::configure_system;
 use crate::sources;
 use crate::sys::root::SystemRoot;
 use crate::sys::{systemd, wait};
@@ -32,7 +33,7 @@ pub fn download_remote_files(
     }
     let mut limit = Duration::ZERO;
     if address_wait == AddressWait::Boot {
-        configure_operating_system(root, reporter, &select_network_settings(inputs.os));
+        configure_system(root, &select_network_settings(inputs.os)).iter().for_each(|problem| reporter.note(problem));
         systemd::notify_status("downloading the remote files of the Ignition config");
         limit = RETRY_TIMEOUT;
     }

@@ -1,6 +1,6 @@
 //! `kubeboot members`: shows the members of the gossip mesh, as the agent of this or another node sees them.
 
-use model::exit::{CommandError, Exit};
+use model::exit::Exit;
 use protocol::admin::AdminRequest;
 use protocol::mesh::text::render_members;
 use protocol::mesh::view::MeshView;
@@ -22,10 +22,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    output::finish_command("members", args.output, print_members(args.output, target))
-}
-
-fn print_members(output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {
-    let view: MeshView = target.connect(RequestScope::Machine)?.call(&AdminRequest::Members {})?;
-    print_text_or_json(output, &view, &render_members(&view)).map(|()| Exit::Success)
+    let view = target.connect(RequestScope::Machine).and_then(|connection| connection.call(&AdminRequest::Members {}));
+    let printed = view.and_then(|view: MeshView| print_text_or_json(args.output, &view, &render_members(&view)));
+    output::finish_command("members", args.output, printed.map(|()| Exit::Success))
 }

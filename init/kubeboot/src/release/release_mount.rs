@@ -92,12 +92,9 @@ fn name_verity_device(mount_point: &Path) -> String {
 fn mount_release_file(release: &Path, mount_point: &Path) -> io::Result<()> {
     match mounts::mount_read_only(release, mount_point, "erofs") {
         // `ENOTBLK` means that this kernel mounts only block devices.
-        Err(error) if error.raw_os_error() == Some(libc::ENOTBLK) => mount_with_loop_device(release, mount_point),
-        result => result,
+        Err(error) if error.raw_os_error() == Some(libc::ENOTBLK) => {}
+        result => return result,
     }
-}
-
-fn mount_with_loop_device(release: &Path, mount_point: &Path) -> io::Result<()> {
     let (release, mount_point) = (path_to_str(release)?, path_to_str(mount_point)?);
     let arguments = ["-t", "erofs", "-o", "loop,ro,nodev,nosuid", release, mount_point];
     process::run_program("mount", &arguments, SETUP_TIMEOUT).map(drop).map_err(io::Error::other)
