@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_text_or_json};
+use crate::cli::output::{self, print_text_or_json, reject_input};
 use crate::cli::target::{RequestScope, Target};
 use crate::sources;
 use crate::sys::error::HostError;
@@ -93,7 +93,7 @@ fn add_admin(
     let key = match (key, file) {
         (Some(key), _) if key.ends_with(".pub") && !key.contains(char::is_whitespace) => {
             let fix = "give the file with --key-file.";
-            return Err(build_error(Exit::BadInput, "No admin was added", "found the name of a file", fix));
+            return Err(reject_input("No admin was added", "found the name of a file", fix));
         }
         (Some(key), _) => key.to_owned(),
         (None, Some(file)) => {
@@ -101,7 +101,7 @@ fn add_admin(
             let line = text.and_then(|text| AdminKeyLine::from_file_text(&text).map_err(HostError::unexpected));
             line.map(|line| line.text()).map_err(|reason| {
                 let reason = format!("{}: {reason}", file.display());
-                build_error(Exit::BadInput, "No admin was added", reason, "give a file with one public key.")
+                reject_input("No admin was added", reason, "give a file with one public key.")
             })?
         }
         (None, None) => String::new(),

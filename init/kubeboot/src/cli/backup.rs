@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::admin::client::output::AnswerWriter;
 use crate::admin::sink::AnswerSink;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, build_write_error, print_result};
+use crate::cli::output::{self, build_write_error, print_result, reject_input};
 use crate::cli::target::{RequestScope, Target};
 use crate::etcd::offline_backup::{lies_in_folder, write_offline_backup};
 
@@ -57,20 +57,20 @@ fn save_offline_backup(args: &Args, var: &Path, target: &Target) -> Result<Exit,
     let summary = "No backup was created";
     if let Some(flag) = target.first_flag() {
         let reason = format!("{flag} can't be used with --from-var, which reads a folder of this machine");
-        return Err(build_error(Exit::BadInput, summary, reason, "leave one of them out."));
+        return Err(reject_input(summary, reason, "leave one of them out."));
     }
     let write_error = |error| build_write_error(summary, &args.out, error);
     let is_stdout = args.out.as_os_str() == "-";
     if !is_stdout && lies_in_folder(&args.out, var) {
         let reason = format!("{} lies in {}, which must stay unchanged", args.out.display(), var.display());
-        return Err(build_error(Exit::BadInput, summary, reason, "give a file outside that folder."));
+        return Err(reject_input(summary, reason, "give a file outside that folder."));
     }
     let file = if is_stdout { Ok(AnswerWriter::stdout()) } else { AnswerWriter::create_file(&args.out) };
     let mut file = file.map_err(write_error)?;
     let cluster = write_offline_backup(var, file.writer()).map_err(|error| {
         let fix = "as root, give the folder on which a control plane's partition kubeboot-var is mounted. If \
             that is the folder, take the disk of another control plane.";
-        build_error(Exit::Failure, summary, error, fix)
+        CommandError::new(Exit::Failure, summary, error, fix)
     })?;
     file.commit().map_err(write_error)?;
     if is_stdout {

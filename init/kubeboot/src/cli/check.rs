@@ -69,12 +69,7 @@ fn check_cluster_settings(args: &Args) -> Result<Exit, CommandError> {
 
 fn check_sources(args: &Args) -> Result<Exit, CommandError> {
     let unreadable = |error| {
-        output::build_error(
-            Exit::BadInput,
-            "Nothing was checked",
-            error,
-            "give readable files, or a folder with a volume's files.",
-        )
+        output::reject_input("Nothing was checked", error, "give readable files, or a folder with a volume's files.")
     };
     let mut sources = sources::read_named_sources(&args.sources).map_err(unreadable)?.into_sources();
     if !args.offline {

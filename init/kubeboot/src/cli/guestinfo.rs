@@ -1,6 +1,6 @@
 //! `kubeboot guestinfo`: prints VMware's guestinfo as JSON. The boot runs it as a child process.
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use serde_json::json;
 
 use crate::cli::{OutputFormat, output};
@@ -9,7 +9,7 @@ use crate::sys::root::SystemRoot;
 
 pub fn run() -> Exit {
     let printed = guestinfo::read_variables(&SystemRoot::host())
-        .map_err(|error| output::build_error(Exit::Failure, "VMware did not answer", error, "restart the machine."))
+        .map_err(|error| CommandError::new(Exit::Failure, "VMware did not answer", error, "restart the machine."))
         .and_then(|variables| output::print_json(&json!(variables)));
     output::finish_command("guestinfo", OutputFormat::Text, printed.map(|()| Exit::Success))
 }

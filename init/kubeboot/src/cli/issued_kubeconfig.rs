@@ -14,7 +14,7 @@ use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::IssuedCertificate;
 use zeroize::Zeroizing;
 
-use crate::cli::output::{ArgumentError, build_error, print_text};
+use crate::cli::output::{ArgumentError, print_text};
 use crate::cli::target::Connection;
 use crate::node::keys;
 use crate::sys::files;
@@ -64,7 +64,7 @@ pub fn request_kubeconfig(
 ) -> Result<IssuedKubeconfig, CommandError> {
     let summary = "No kubeconfig was created";
     let failed =
-        |reason: String| build_error(Exit::Failure, summary, reason, "report this as a bug, with both releases.");
+        |reason: String| CommandError::new(Exit::Failure, summary, reason, "report this as a bug, with both releases.");
     let (der, key) = keys::create_signing_request(certificate).map_err(|error| failed(error.to_string()))?;
     let reached = match &connection {
         Connection::Remote(remote) => Some((remote.host.clone(), remote.server_address.ip())),

@@ -3,7 +3,7 @@
 
 use model::exit::{CommandError, Exit};
 
-use crate::cli::output::{self, build_error, print_text};
+use crate::cli::output::{self, print_text, reject_input};
 use crate::cli::{OutputFormat, build_visible_command};
 
 #[derive(Debug, clap::Args)]
@@ -28,12 +28,12 @@ fn render_page(names: &[String]) -> Result<String, CommandError> {
     root.build();
     let command = names.iter().try_fold(&root, |command, name| command.find_subcommand(name)).ok_or_else(|| {
         let reason = format!("there is no command {}", model::settings::quote_input(&names.join(" ")));
-        build_error(Exit::BadInput, "No manual page was printed", reason, "see all commands: kubeboot help")
+        reject_input("No manual page was printed", reason, "see all commands: kubeboot help")
     })?;
     let mut page = Vec::new();
-    clap_mangen::Man::new(command.clone())
-        .render(&mut page)
-        .map_err(|error| build_error(Exit::Failure, "No manual page was printed", error, "use the command's --help"))?;
+    clap_mangen::Man::new(command.clone()).render(&mut page).map_err(|error| {
+        CommandError::new(Exit::Failure, "No manual page was printed", error, "use the command's --help")
+    })?;
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 

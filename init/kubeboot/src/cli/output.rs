@@ -25,14 +25,15 @@ pub fn finish_command(command: &str, output: OutputFormat, result: Result<Exit, 
     }
 }
 
-/// Returns the error of a command that changed nothing.
-pub fn build_error(exit: Exit, summary: &str, reason: impl ToString, fix: &str) -> CommandError {
-    CommandError::new(exit, summary, reason, fix)
+/// Returns the error of a command that changed nothing, because its input is wrong.
+pub fn reject_input(summary: &str, reason: impl ToString, fix: &str) -> CommandError {
+    CommandError::new(Exit::BadInput, summary, reason, fix)
 }
 
 /// Returns the error for a file that the user named for the output.
 pub fn build_write_error(summary: &str, file: &Path, error: std::io::Error) -> CommandError {
-    build_error(Exit::Failure, summary, format!("{} can't be written: {error}", file.display()), "give another file.")
+    let reason = format!("{} can't be written: {error}", file.display());
+    CommandError::new(Exit::Failure, summary, reason, "give another file.")
 }
 
 /// Parses seconds, or a number with a unit.
@@ -69,8 +70,9 @@ pub fn parse_file_argument(text: &str) -> Result<PathBuf, ArgumentError> {
 /// Prints text to standard output.
 pub fn print_text(text: &str) -> Result<(), CommandError> {
     let written = std::io::stdout().write_all(text.as_bytes()).and_then(|()| std::io::stdout().flush());
-    written
-        .map_err(|error| build_error(Exit::Failure, "The answer could not be printed", error, "redirect it to a file."))
+    written.map_err(|error| {
+        CommandError::new(Exit::Failure, "The answer could not be printed", error, "redirect it to a file.")
+    })
 }
 
 /// Prints a result as JSON, or its text without the control characters that a compromised node could put there.

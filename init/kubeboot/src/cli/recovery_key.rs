@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::OutputFormat;
 use crate::cli::inspection::inspect_node;
-use crate::cli::output::{build_error, finish_command, print_result};
+use crate::cli::output::{finish_command, print_result, reject_input};
 use crate::cli::target::Target;
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
@@ -33,20 +33,11 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 fn print_key(output: OutputFormat) -> Result<Exit, CommandError> {
     let summary = Inspection::RecoveryKey { json: false }.failure_summary();
     let key = files::read_optional(&SystemRoot::host().path(paths::RECOVERY_KEY)).map_err(|error| {
-        build_error(
-            Exit::Failure,
-            summary,
-            format!("{}: {error}", paths::RECOVERY_KEY),
-            "run it as root, or with --node.",
-        )
+        let reason = format!("{}: {error}", paths::RECOVERY_KEY);
+        CommandError::new(Exit::Failure, summary, reason, "run it as root, or with --node.")
     })?;
     let key = key.map(Zeroizing::new).ok_or_else(|| {
-        build_error(
-            Exit::BadInput,
-            summary,
-            "this machine's /var is not encrypted",
-            "install it with install.encrypt=true.",
-        )
+        reject_input(summary, "this machine's /var is not encrypted", "install it with install.encrypt=true.")
     })?;
     let key = String::from_utf8_lossy(&key);
     print_result(output, &serde_json::json!({"recovery-key": key}), &key).map(|()| Exit::Success)

@@ -13,7 +13,7 @@ use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::json;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_result};
+use crate::cli::output::{self, print_result, reject_input};
 use crate::cli::target::Target;
 use crate::release::staging::{IncomingRelease, open_regular_file, read_tail};
 use crate::sources::read_public_key_file;
@@ -70,7 +70,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         ReleaseCommand::Inspect { file } => inspect_file(args.output, file),
         ReleaseCommand::Verify { file: Some(_), .. } if target.first_flag().is_some() => {
             let fix = "leave out --node. To ask whether a machine accepts a file: kubeboot upgrade FILE --plan";
-            Err(build_error(Exit::BadInput, "Nothing was verified", "a file is verified on this computer", fix))
+            Err(reject_input("Nothing was verified", "a file is verified on this computer", fix))
         }
         ReleaseCommand::Verify { file: Some(file), keys } => {
             verify_file(file, keys.as_deref()).and_then(|result| print_verification(args.output, &[result]))
@@ -99,12 +99,8 @@ fn list_releases(output: OutputFormat, target: &Target) -> Result<Exit, CommandE
 fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError> {
     let read = || read_tail(&mut open_regular_file(path)?)?.parse_unverified_manifest();
     let (manifest, digest) = read().map_err(|error: ReleaseReadError| {
-        build_error(
-            Exit::BadInput,
-            "The release can't be inspected",
-            format!("{}: {error}", path.display()),
-            "name a complete release file on this computer.",
-        )
+        let reason = format!("{}: {error}", path.display());
+        reject_input("The release can't be inspected", reason, "name a complete release file on this computer.")
     })?;
     let mut lines = vec![
         ("version", manifest.target_version().to_string()),
@@ -132,7 +128,7 @@ fn read_keys(file: &Path, summary: &str) -> Result<ReleaseKeys, CommandError> {
     let reject = |reason: String| {
         let fix = "name a file with public keys; for release verify, with --keys. The builder writes its own to \
             ~/.local/share/kubeboot/keys/release.pub.";
-        build_error(Exit::BadInput, summary, format!("{}: {reason}", file.display()), fix)
+        reject_input(summary, format!("{}: {reason}", file.display()), fix)
     };
     let text = read_public_key_file(file).map_err(|error| reject(error.to_string()))?;
     ReleaseKeys::parse(&text).map_err(|error| reject(error.to_string()))

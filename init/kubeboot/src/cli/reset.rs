@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::admin::server::reset::apply_reset_action;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_error, print_text};
+use crate::cli::output::{self, print_text, reject_input};
 use crate::cli::target::Target;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -51,9 +51,8 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
     });
     let command = target.node().map_or("kubeboot reset".to_owned(), |node| format!("kubeboot --node {node} reset"));
     if !args.yes && !args.cancel {
-        let confirmed = ask_for_confirmation(&machine).map_err(|reason| {
-            build_error(Exit::BadInput, &format!("{machine} will not be reset"), reason, "add --yes.")
-        })?;
+        let confirmed = ask_for_confirmation(&machine)
+            .map_err(|reason| reject_input(&format!("{machine} will not be reset"), reason, "add --yes."))?;
         if !confirmed {
             return print_text("Nothing was changed.\n");
         }

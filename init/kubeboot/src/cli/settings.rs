@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::admin::sink::AnswerSink;
 use crate::cli::OutputFormat;
-use crate::cli::output::{build_error, finish_command, parse_seconds_argument, print_json, print_result, print_text};
+use crate::cli::output::{finish_command, parse_seconds_argument, print_json, print_result, print_text, reject_input};
 use crate::cli::rollout::ControlPlanes;
 use crate::cli::target::{RequestScope, Target, parse_answer};
 use crate::cli::upgrade::print_progress;
@@ -85,8 +85,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 
 pub(super) fn read_text(file: &str) -> Result<String, CommandError> {
     let fix = "name a readable file with the cluster's settings.";
-    sources::read_named_text(file)
-        .map_err(|error| build_error(Exit::BadInput, "The settings can't be read", error, fix))
+    sources::read_named_text(file).map_err(|error| reject_input("The settings can't be read", error, fix))
 }
 
 fn run_command(command: &SettingsCommand, target: &Target, output: OutputFormat) -> Result<(), CommandError> {

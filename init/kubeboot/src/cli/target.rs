@@ -24,7 +24,7 @@ use crate::admin::server::programs::Programs;
 use crate::admin::server::service::{AdminService as _, MachineAdmin};
 use crate::admin::sink::AnswerSink;
 use crate::api_client::RenewableApiClient;
-use crate::cli::output::{ArgumentError, build_error};
+use crate::cli::output::{ArgumentError, reject_input};
 use crate::node::ThisNode;
 use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
@@ -97,15 +97,15 @@ impl Target {
             };
         };
         let summary = "Unable to administer the cluster";
-        let known_clusters_file = known_clusters::locate_file()
-            .map_err(|reason| build_error(Exit::BadInput, summary, reason, "set HOME."))?;
+        let known_clusters_file =
+            known_clusters::locate_file().map_err(|reason| reject_input(summary, reason, "set HOME."))?;
         let host = node.parse().unwrap_or_else(|never: std::convert::Infallible| match never {});
         let identity = self.identity.clone().or_else(|| read_variable(IDENTITY_VARIABLE).map(PathBuf::from));
         let (ssh_keys, cluster_id) = (SshKeySources::from_environment(identity), self.cluster_id.clone());
         let fingerprint = match (self.fingerprint, read_variable(FINGERPRINT_VARIABLE)) {
             (None, Some(text)) => Some(parse_fingerprint_argument(&text).map_err(|reason| {
                 let fix = "correct the variable, or use --fingerprint.";
-                build_error(Exit::BadInput, summary, format!("{FINGERPRINT_VARIABLE}: {reason}"), fix)
+                reject_input(summary, format!("{FINGERPRINT_VARIABLE}: {reason}"), fix)
             })?),
             (fingerprint, _) => fingerprint,
         };
@@ -134,12 +134,7 @@ impl Target {
             view.members.iter().find(|member| member.name == name).and_then(|member| parse_address(&member.address));
         let (Some(address), Some(cluster)) = (address, cluster) else {
             let reason = format!("{} knows no node named {name}", view.node);
-            return Err(build_error(
-                Exit::BadInput,
-                "The node was not found",
-                reason,
-                "take a name from: kubeboot members",
-            ));
+            return Err(reject_input("The node was not found", reason, "take a name from: kubeboot members"));
         };
         Ok(self.redirect_to(address, &cluster))
     }
@@ -173,12 +168,12 @@ impl Target {
 
 fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandError> {
     let summary = "The cluster can't be administered from here";
-    let failed = |reason: String, fix: &str| build_error(Exit::Failure, summary, reason, fix);
+    let failed = |reason: String, fix: &str| CommandError::new(Exit::Failure, summary, reason, fix);
     let fix = "name a control plane with --node.";
     let root = SystemRoot::host();
     // Without root, the file can't be read, and whether it exists is not known.
     if matches!(files::read_optional(&root.path(paths::PINNED_SETTINGS)), Ok(None)) {
-        return Err(build_error(Exit::NoRole, summary, "this machine is not a node", fix));
+        return Err(CommandError::new(Exit::NoRole, summary, "this machine is not a node", fix));
     }
     let this_node = ThisNode::load(&root).map_err(|reason| failed(reason.to_string(), fix))?;
     if scope == RequestScope::Cluster && !this_node.is_control_plane() {

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use model::paths;
 use model::timeline::{self, Span, SystemdTimes, TimelineFormat, UnitTimes};
 use protocol::admin::inspection::Inspection;
 
 use crate::cli::OutputFormat;
 use crate::cli::inspection::inspect_node;
-use crate::cli::output::{self, build_error};
+use crate::cli::output;
 use crate::cli::target::Target;
 use crate::node;
 use crate::sys::error::{Context, HostError};
@@ -56,7 +56,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         Err(error) => {
             let output = if args.output == TimelineFormat::Json { OutputFormat::Json } else { OutputFormat::Text };
             let fix = "name a node with --node.";
-            let error = build_error(Exit::Failure, "The timeline of this boot can't be shown", error, fix);
+            let error = CommandError::new(Exit::Failure, "The timeline of this boot can't be shown", error, fix);
             output::finish_command("timeline", output, Err(error))
         }
     }

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, ArgumentError, build_error, print_json, print_text, print_text_or_json};
+use crate::cli::output::{self, ArgumentError, print_json, print_text, print_text_or_json, reject_input};
 use crate::cli::target::{RequestScope, Target};
 use crate::machine::console::{self, Console};
 use crate::sources;
@@ -134,7 +134,7 @@ fn generate_tokens(args: &GenerateArgs) -> Result<(), CommandError> {
             Token::Seed(seed) => seed,
             Token::Join(join) => {
                 let reason = format!("expected a seed, found the token of a {}", format_role(join.role()));
-                return Err(build_error(Exit::BadInput, "No tokens were created", reason, "give the founder's token."));
+                return Err(reject_input("No tokens were created", reason, "give the founder's token."));
             }
         },
     };
@@ -169,15 +169,9 @@ fn read_token(file: &Path) -> Result<Token, CommandError> {
             .map(|line| zeroize::Zeroizing::new(line.as_ref().map_or("", |line| line.trim()).to_owned())),
         false => sources::read_token_file(file),
     };
-    let text =
-        text.map_err(|error| build_error(Exit::BadInput, summary, error, "give a file that holds one token."))?;
+    let text = text.map_err(|error| reject_input(summary, error, "give a file that holds one token."))?;
     Token::parse(&text).map_err(|error| {
-        build_error(
-            Exit::BadInput,
-            summary,
-            format!("expected a token, found {error}"),
-            "compare it with where it was copied from.",
-        )
+        reject_input(summary, format!("expected a token, found {error}"), "compare it with where it was copied from.")
     })
 }
 
@@ -195,7 +189,8 @@ struct RecordedToken {
 
 /// Creates a token on this machine, and sends only its public key to the control plane.
 fn create_token(target: &Target, args: &CreateArgs) -> Result<(), CommandError> {
-    let failed = |reason: String| build_error(Exit::Failure, "No token was created", reason, "report this as a bug.");
+    let failed =
+        |reason: String| CommandError::new(Exit::Failure, "No token was created", reason, "report this as a bug.");
     let uses = if args.role == NodeRole::ControlPlane { args.uses.or(Some(1)) } else { args.uses };
     let request = |key| AdminRequest::TokenCreate { role: args.role, key: Base64Bytes(key), ttl: args.ttl, uses };
     request(vec![0; 32]).validate()?;
@@ -247,8 +242,7 @@ fn list_tokens(target: &Target, output: OutputFormat) -> Result<(), CommandError
 }
 
 fn revoke_token(target: &Target, id: &str, output: OutputFormat) -> Result<(), CommandError> {
-    let id =
-        parse_token_id(id).map_err(|(reason, fix)| build_error(Exit::BadInput, "No token was revoked", reason, fix))?;
+    let id = parse_token_id(id).map_err(|(reason, fix)| reject_input("No token was revoked", reason, fix))?;
     let _: Value = target.connect(RequestScope::Cluster)?.call(&AdminRequest::TokenRevoke { id: id.to_owned() })?;
     let text = "The token admits no more machines. Machines that already joined with it stay in the cluster\n";
     print_text_or_json(output, &json!({"revoked": id}), text)

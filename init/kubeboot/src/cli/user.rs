@@ -99,7 +99,7 @@ fn create_user(args: &CreateArgs, target: &Target) -> Result<(), CommandError> {
         namespace: args.namespace.clone(),
         allow_reserved: args.allow_reserved,
     };
-    user.validate().map_err(|(reason, fix)| output::build_error(Exit::BadInput, "No user was created", reason, fix))?;
+    user.validate().map_err(|(reason, fix)| output::reject_input("No user was created", reason, fix))?;
     let connection = target.connect(RequestScope::Cluster)?;
     let certificate = user.certificate_spec();
     let kubeconfig =

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use model::exit::{CommandError, Exit};
+use model::exit::CommandError;
 use model::kubernetes::addons::inventory::AppliedObjects;
 use model::settings::manifests::{MAX_TEXT_LENGTH, ManifestError, parse_objects};
 use protocol::admin::AdminRequest;
@@ -10,7 +10,7 @@ use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::Value;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{build_error, print_result};
+use crate::cli::output::{print_result, reject_input};
 use crate::cli::rollout::ControlPlanes;
 use crate::cli::settings::{STATUS, send_text};
 use crate::cli::target::Target;
@@ -37,12 +37,12 @@ pub struct Args {
 
 fn read_objects(file: &str) -> Result<Vec<Value>, CommandError> {
     let text = sources::read_text_up_to(file, MAX_TEXT_LENGTH)
-        .map_err(|error| build_error(Exit::BadInput, SUMMARY, error, "name a readable file."))?;
+        .map_err(|error| reject_input(SUMMARY, error, "name a readable file."))?;
     // A program that fails in a pipe leaves an empty text, which must not purge everything.
     let objects = parse_objects(&text).and_then(|it| if it.is_empty() { Err(ManifestError::Empty) } else { Ok(it) });
     objects.map_err(|found| {
         let reason = format!("{file}: found {found}, expected objects with apiVersion, kind and metadata.name");
-        build_error(Exit::BadInput, SUMMARY, reason, "correct the file.")
+        reject_input(SUMMARY, reason, "correct the file.")
     })
 }
 
@@ -52,7 +52,7 @@ pub(super) fn apply_files(args: &Args, target: &Target, output: OutputFormat) ->
         (None, [file]) if file != "-" => {
             Path::new(file).file_stem().unwrap_or_default().to_string_lossy().to_lowercase().replace(['_', ' '], "-")
         }
-        _ => return Err(build_error(Exit::BadInput, SUMMARY, "no single file gives them a name", "add --name NAME.")),
+        _ => return Err(reject_input(SUMMARY, "no single file gives them a name", "add --name NAME.")),
     };
     let objects = args.filename.iter().map(|file| read_objects(file)).collect::<Result<Vec<_>, _>>()?.concat();
     let text = Value::from(objects).to_string();
@@ -61,7 +61,7 @@ pub(super) fn apply_files(args: &Args, target: &Target, output: OutputFormat) ->
     let (mut control_planes, _) = ControlPlanes::find(target, STATUS)?;
     if args.empty && !super::fetch_list(&mut control_planes)?.manifests.contains(&name) {
         let reason = format!("the cluster has no manifests with the name {name}");
-        return Err(build_error(Exit::BadInput, "Nothing was removed", reason, "see the names: kubeboot addon list"));
+        return Err(reject_input("Nothing was removed", reason, "see the names: kubeboot addon list"));
     }
     let changes: AppliedObjects = send_text(control_planes.choose_reachable()?, request, &text)?;
     let lists = [

@@ -16,7 +16,7 @@ use protocol::admin::maintenance::{MaintenanceRequest, SettingsAction};
 use serde_json::Value;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{build_error, finish_command, print_result};
+use crate::cli::output::{finish_command, print_result};
 use crate::cli::rollout::ControlPlanes;
 use crate::cli::settings::{STATUS, conclude_rollout, send_action};
 use crate::cli::target::Target;
@@ -95,7 +95,7 @@ fn fetch_list(control_planes: &mut ControlPlanes) -> Result<AddOnList, CommandEr
 
 impl SwitchArgs {
     fn refuse(&self, exit: Exit, reason: impl ToString, fix: &str) -> CommandError {
-        build_error(exit, &format!("The add-on {} was not changed", self.addon.name), reason, fix)
+        CommandError::new(exit, &format!("The add-on {} was not changed", self.addon.name), reason, fix)
     }
 
     fn check_addresses(&self, addresses: &[String]) -> Result<(), CommandError> {

@@ -9,7 +9,7 @@ use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::json;
 
 use crate::cli::OutputFormat;
-use crate::cli::output::{build_error, print_json, print_result};
+use crate::cli::output::{print_json, print_result, reject_input};
 use crate::cli::rollout::ControlPlanes;
 use crate::cli::target::Target;
 use crate::cli::upgrade::{Args, UpgradeAnswer, print_progress, send_release};
@@ -85,12 +85,7 @@ pub(super) fn run_subcommand(
         ClusterCommand::Finish { yes: false, .. } => {
             let reason =
                 "after the finish, only a snapshot leads back, and restoring it loses all that was written since";
-            return Err(build_error(
-                Exit::BadInput,
-                "The upgrade was not finished",
-                reason,
-                "to accept that, add --yes.",
-            ));
+            return Err(reject_input("The upgrade was not finished", reason, "to accept that, add --yes."));
         }
         ClusterCommand::Finish { wait, .. } => (Some(UpgradeCommand::Finish), wait.wait),
         ClusterCommand::Override { name, reason } => {

@@ -25,7 +25,7 @@ use crate::admin::client::output::LineSink;
 use crate::admin::sink::AnswerSink;
 use crate::cli::OutputFormat;
 use crate::cli::node::DrainArgs;
-use crate::cli::output::{self, build_error, print_json, print_result, print_text, sanitize_lines};
+use crate::cli::output::{self, print_json, print_result, print_text, reject_input, sanitize_lines};
 use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
 use crate::release::staging::{RangeReader, open_regular_file};
 use crate::sys::{clock, wait};
@@ -96,12 +96,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
     let result = match &args.command {
         Some(_) if args.source.is_some() || args.plan || args.wait || args.to_options() != UpgradeOptions::DEFAULT => {
             let reason = "the arguments before the subcommand are for starting an upgrade";
-            Err(build_error(
-                Exit::BadInput,
-                "Nothing was done",
-                reason,
-                "leave them out; --wait goes after the subcommand.",
-            ))
+            Err(reject_input("Nothing was done", reason, "leave them out; --wait goes after the subcommand."))
         }
         Some(command) => cluster::run_subcommand(command, target, args.output),
         None if args.cluster => cluster::upgrade_cluster(args, target),
@@ -120,12 +115,8 @@ fn upgrade_machine(args: &Args, target: &Target) -> Result<Exit, CommandError> {
         (_, Err(error)) => return Err(error),
         (Some(plan), Ok(_)) => plan,
         (None, Ok(_)) => {
-            return Err(build_error(
-                Exit::Failure,
-                SUMMARY,
-                "the answer has no plan",
-                "use the kubeboot of the node's release.",
-            ));
+            let fix = "use the kubeboot of the node's release.";
+            return Err(CommandError::new(Exit::Failure, SUMMARY, "the answer has no plan", fix));
         }
     };
     let Some(requested) = answer.requested.filter(|_| args.wait) else {
@@ -200,8 +191,7 @@ type OfferedFile = Option<Box<dyn RangeReader>>;
 
 fn open_source(text: &str) -> Result<(ReleaseSource, OfferedFile), CommandError> {
     let reject = |reason: String| {
-        build_error(
-            Exit::BadInput,
+        reject_input(
             SUMMARY,
             reason,
             "name a release file, an http(s) or oci URL, a version, or volume:LABEL/PATH. To see, pause or undo an \
