@@ -26,23 +26,6 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an answer in bytes: enough for 8,192 members with all fields at their maximum length.
 const MAX_ANSWER_SIZE: u64 = 8 << 20;
 
-/// Why the agent did not answer.
-#[derive(Debug, thiserror::Error)]
-pub enum MembersQueryError {
-    /// Nobody listens on the socket.
-    #[error("the agent does not run, or has not started the mesh yet")]
-    NoAgent,
-    /// Only root may use the socket.
-    #[error("only root may ask the agent")]
-    NotRoot,
-    /// Another error.
-    #[error("ask the agent at {}: {error}", paths::MEMBERS_SOCKET)]
-    Failed {
-        /// The error of the operating system, or the problem with the answer.
-        error: io::Error,
-    },
-}
-
 /// The socket on which the mesh's thread listens. Its file is removed when this is dropped.
 pub(super) struct MembersSocket {
     listener: UnixListener,
@@ -91,18 +74,20 @@ impl Drop for MembersSocket {
 /// Asks the agent on this machine for the members.
 ///
 /// # Errors
-/// [`MembersQueryError`].
-pub fn query_agent(root: &SystemRoot) -> Result<MeshView, MembersQueryError> {
+/// [`MembersError::AgentNotReady`] if nobody listens on the socket, or another reason why the agent did not answer.
+pub fn query_agent(root: &SystemRoot) -> Result<MeshView, MembersError> {
+    let describe_failure =
+        |error: io::Error| MembersError::Failed(format!("ask the agent at {}: {error}", paths::MEMBERS_SOCKET));
     let failed = |error: io::Error| match error.kind() {
-        ErrorKind::NotFound | ErrorKind::ConnectionRefused => MembersQueryError::NoAgent,
-        ErrorKind::PermissionDenied => MembersQueryError::NotRoot,
-        _ => MembersQueryError::Failed { error },
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => MembersError::AgentNotReady,
+        ErrorKind::PermissionDenied => MembersError::NotRoot,
+        _ => describe_failure(error),
     };
     let agent = std::os::unix::net::UnixStream::connect(root.path(paths::MEMBERS_SOCKET)).map_err(failed)?;
     let mut text = Vec::new();
     agent.set_read_timeout(Some(SOCKET_TIMEOUT)).map_err(failed)?;
     agent.take(MAX_ANSWER_SIZE).read_to_end(&mut text).map_err(failed)?;
-    serde_json::from_slice(&text).map_err(|error| MembersQueryError::Failed { error: error.into() })
+    serde_json::from_slice(&text).map_err(|error| describe_failure(error.into()))
 }
 
 /// Returns the mesh as this machine's agent sees it.
@@ -113,15 +98,9 @@ pub fn load_mesh_view(root: &SystemRoot) -> Result<MeshView, CommandError> {
     query_agent(root).map_err(|error| {
         let reason = match error {
             // A node has pinned settings. A user who can't read the directory is told to use root.
-            MembersQueryError::NoAgent
-                if !files::exists(&root.path(paths::PINNED_SETTINGS)) && is_state_readable(root) =>
-            {
-                MembersError::NotANode
-            }
-            MembersQueryError::NoAgent if !is_state_readable(root) => MembersError::NotRoot,
-            MembersQueryError::NoAgent => MembersError::AgentNotReady,
-            MembersQueryError::NotRoot => MembersError::NotRoot,
-            MembersQueryError::Failed { .. } => MembersError::Failed(error.to_string()),
+            MembersError::AgentNotReady if !is_state_readable(root) => MembersError::NotRoot,
+            MembersError::AgentNotReady if !files::exists(&root.path(paths::PINNED_SETTINGS)) => MembersError::NotANode,
+            other => other,
         };
         let exit = if reason == MembersError::NotANode { Exit::NoRole } else { Exit::Failure };
         CommandError { exit, report: build_members_error(&reason) }

@@ -14,6 +14,7 @@ use protocol::admin::objects::AdminObject;
 use protocol::admin::sample::public_line;
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use protocol::mesh::key_rotation::{self, KeyRotation};
+use protocol::mesh::text::MembersError;
 use protocol::mesh::view::MeshView;
 use protocol::mesh::{MeshKey, NodeId};
 use serde_json::json;
@@ -116,7 +117,7 @@ impl TestNode {
     fn crash(&mut self) {
         self.handle = None;
         self.wait_until("the mesh's thread to end", |_| match members_socket::query_agent(&self.root) {
-            Err(members_socket::MembersQueryError::NoAgent) => Ok(()),
+            Err(MembersError::AgentNotReady) => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
@@ -176,7 +177,7 @@ fn nodes_join_detect_crashes_and_rotate_key_after_removal() {
     let mut one = TestNode::new("one", identity, Some(&identity_key));
     let [mut two, mut three] =
         ["two", "three"].map(|name| TestNode::new(name, identity, None).with_statement(&identity_key));
-    assert!(matches!(members_socket::query_agent(&one.root), Err(members_socket::MembersQueryError::NoAgent)));
+    assert!(matches!(members_socket::query_agent(&one.root), Err(MembersError::AgentNotReady)));
     one.start(&[]);
     let seeds = [one.address];
     two.start(&seeds);

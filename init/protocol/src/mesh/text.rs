@@ -51,37 +51,34 @@ fn format_count(count: usize, noun: &str) -> String {
 }
 
 /// The reason why the members can't be shown.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembersError {
     /// The machine is not a node yet.
+    #[error("this machine is not a node yet, so it is in no mesh")]
     NotANode,
     /// Only root may ask the agent.
+    #[error("only root may ask the agent")]
     NotRoot,
     /// The agent does not run, or has not started the mesh yet.
+    #[error("the agent does not run, or has not started the mesh yet")]
     AgentNotReady,
     /// Another error. Contains its message.
+    #[error("{0}")]
     Failed(String),
 }
 
 /// Builds the report of an error, with its fix.
 pub fn build_members_error(error: &MembersError) -> ErrorReport {
-    let (reason, fix) = match error {
-        MembersError::NotANode => (
-            "this machine is not a node yet, so it is in no mesh".to_owned(),
-            "give it a role (kubeboot init, kubeboot join), or ask on a node.",
-        ),
-        MembersError::NotRoot => ("only root may ask the agent".to_owned(), "run it as root."),
-        MembersError::AgentNotReady => (
-            "the agent does not run, or has not started the mesh yet".to_owned(),
-            "check the agent: kubeboot --node ADDRESS logs kubeboot-agent",
-        ),
-        MembersError::Failed(message) => {
-            (message.clone(), "check the agent: kubeboot --node ADDRESS logs kubeboot-agent")
+    let fix = match error {
+        MembersError::NotANode => "give it a role (kubeboot init, kubeboot join), or ask on a node.",
+        MembersError::NotRoot => "run it as root.",
+        MembersError::AgentNotReady | MembersError::Failed(_) => {
+            "check the agent: kubeboot --node ADDRESS logs kubeboot-agent"
         }
     };
     ErrorReport {
         summary: "The members of the mesh can't be shown".to_owned(),
-        reasons: vec![reason],
+        reasons: vec![error.to_string()],
         state: "Nothing was changed.".to_owned(),
         fix: vec![fix.to_owned()],
     }
