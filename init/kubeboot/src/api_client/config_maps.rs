@@ -4,7 +4,7 @@ use model::cluster_records::objects::{ConfigMapData, NAMESPACE};
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
 use serde_json::{Value, json};
 
-use crate::api_client::{ApiError, RenewableApiClient};
+use crate::api_client::{ApiError, RenewableApiClient, conflict_to_none};
 use crate::sys::error::HostError;
 
 /// API path of the ConfigMaps.
@@ -47,10 +47,7 @@ impl RenewableApiClient {
     pub fn ensure_namespace(&self) -> Result<(), ApiError> {
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
         if self.api().get_optional(&format!("/api/v1/namespaces/{NAMESPACE}"))?.is_none() {
-            match self.api().post("/api/v1/namespaces", &namespace) {
-                Err(error) if error.status() != Some(409) => return Err(error),
-                _ => {}
-            }
+            conflict_to_none(self.api().post("/api/v1/namespaces", &namespace))?;
         }
         Ok(())
     }

@@ -490,9 +490,16 @@ fn build_group_path(version: &str) -> String {
 /// Turns the status 404 into none.
 pub fn not_found_to_none<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     match result {
-        Ok(value) => Ok(Some(value)),
         Err(error) if error.status() == Some(404) => Ok(None),
-        Err(error) => Err(error),
+        result => result.map(Some),
+    }
+}
+
+/// Turns the status 409 into none: the object exists already, or somebody has changed it since it was read.
+pub fn conflict_to_none<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
+    match result {
+        Err(error) if error.status() == Some(409) => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -10,7 +10,7 @@ use model::kubernetes::network;
 use serde_json::{Value, json};
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::api_client::{ApiClient, ApiError};
+use crate::api_client::{ApiClient, ApiError, conflict_to_none};
 
 /// Leases of the control plane's components. Each one names the current leader.
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -44,13 +44,8 @@ pub fn deny_removed_nodes(api: &ApiClient, now: UnixSeconds) -> Result<(), ApiEr
         if existing.is_none() && uids.is_empty() {
             return Ok(());
         }
-        match create_or_replace(
-            api,
-            admission::POLICIES_PATH,
-            existing,
-            removed_nodes::build_policy(&uids),
-            admission::is_same_policy,
-        ) {
+        let policy = removed_nodes::build_policy(&uids);
+        match create_or_replace(api, admission::POLICIES_PATH, existing, policy, admission::is_same_policy) {
             Err(error) if error.status() == Some(409) => conflict = Some(error),
             Err(error) => return Err(error),
             Ok(()) => return ensure_policy_binding(api, removed_nodes::NAME),
@@ -71,28 +66,17 @@ pub fn ensure_policies(api: &ApiClient, cluster: &model::settings::ClusterSettin
 
 fn ensure_policy(api: &ApiClient, name: &str, policy: Value) -> Result<(), ApiError> {
     let existing = api.get_optional(&format!("{}/{name}", admission::POLICIES_PATH))?;
-    ignore_conflict(create_or_replace(api, admission::POLICIES_PATH, existing, policy, admission::is_same_policy))?;
+    // After a conflict, the other writer makes the same change, or the next round repairs the object.
+    conflict_to_none(create_or_replace(api, admission::POLICIES_PATH, existing, policy, admission::is_same_policy))?;
     ensure_policy_binding(api, name)
 }
 
-/// Creates or restores the binding that puts the policy with this name in force.
+/// Creates or restores the binding that puts the policy with this name in force. A conflict is no error here either.
 fn ensure_policy_binding(api: &ApiClient, name: &str) -> Result<(), ApiError> {
     let existing = api.get_optional(&format!("{}/{name}", admission::BINDINGS_PATH))?;
-    ignore_conflict(create_or_replace(
-        api,
-        admission::BINDINGS_PATH,
-        existing,
-        admission::build_binding(name),
-        admission::is_same_binding,
-    ))
-}
-
-/// Ignores a conflict: the other writer makes the same change, or the next round repairs the object.
-fn ignore_conflict(result: Result<(), ApiError>) -> Result<(), ApiError> {
-    match result {
-        Err(error) if error.status() == Some(409) => Ok(()),
-        result => result,
-    }
+    let binding = admission::build_binding(name);
+    conflict_to_none(create_or_replace(api, admission::BINDINGS_PATH, existing, binding, admission::is_same_binding))?;
+    Ok(())
 }
 
 /// Creates `wanted` if nothing exists yet. Replaces `existing` if `is_same` returns false for the two, and nobody has

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use crate::admin::server::etcd_data::{describe_versions, list_recipients};
 use crate::admin::server::store::AccountStore;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::api_client::{ApiClient, ApiError, RenewableApiClient};
+use crate::api_client::{ApiClient, ApiError, RenewableApiClient, conflict_to_none};
 use crate::etcd::backup::stream_backup;
 use crate::etcd::bucket::Bucket;
 use crate::node::ThisNode;
@@ -94,10 +94,7 @@ fn write_status(api: &ApiClient, status: &BackupStatus) -> Result<Option<BackupS
         Some(_) => api.put(STATUS_PATH, &status.to_config_map()),
         None => api.post(CONFIG_MAPS_PATH, &status.to_config_map()),
     };
-    match written {
-        Err(error) if error.status() == Some(409) => Ok(None),
-        written => Ok(Some(BackupStatus::from_config_map(&written?))),
-    }
+    Ok(conflict_to_none(written)?.map(|object| BackupStatus::from_config_map(&object)))
 }
 
 /// Returns none if no backups are scheduled, or if that can't be found out.

@@ -1,7 +1,7 @@
 //! Reads and writes the upgrade object and the nodes' reports in the Kubernetes API.
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::api_client::{ApiClient, ApiError};
+use crate::api_client::{ApiClient, ApiError, conflict_to_none};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -42,9 +42,8 @@ pub fn update_object_with<T, E>(
             Some(_) => api.put(object::PATH, &after.to_config_map()),
             None => api.post(CONFIG_MAPS_PATH, &after.to_config_map()),
         };
-        match written {
-            Err(error) if error.status() == Some(409) => {}
-            written => return Ok(written.map(|_| result)?),
+        if conflict_to_none(written)?.is_some() {
+            return Ok(result);
         }
     }
     Err(HostError::unexpected("others keep changing the cluster's upgrade object"))

@@ -15,7 +15,7 @@ use model::upgrade::UpgradeOptions;
 use serde_json::Value;
 
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
-use crate::api_client::{ApiClient, ApiError};
+use crate::api_client::{ApiClient, ApiError, conflict_to_none};
 use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
 use crate::upgrade::cluster::store;
@@ -116,12 +116,10 @@ pub fn apply_marks(
         let marks = state.settings.as_ref().and_then(|rollout| rollout.find_missing_marks(lease, node));
         let Some((marks, report)) = marks.zip(node.find_settings_report()) else { continue };
         let path = format_node_path(&node.name);
-        match api.merge_patch(&path, &marks.build_patch(&api.read(&path)?, &report.first_marks, node.is_control_plane))
-        {
-            // The next round tries again.
-            Err(error) if error.status() == Some(409) => {}
-            patched => patched.map(drop).context(format!("can't set the labels and taints of {}", node.name))?,
-        }
+        let patch = marks.build_patch(&api.read(&path)?, &report.first_marks, node.is_control_plane);
+        // After a conflict, the next round tries again.
+        conflict_to_none(api.merge_patch(&path, &patch))
+            .context(format!("can't set the labels and taints of {}", node.name))?;
     }
     Ok(())
 }
