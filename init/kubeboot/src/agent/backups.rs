@@ -1,26 +1,19 @@
 //! Sends scheduled backups, in a thread of its own, because an upload takes minutes.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::info;
 
 use crate::admin::server::scheduled_backup::back_up_if_due;
-use crate::api_client::RenewableApiClient;
-use crate::node::ThisNode;
+use crate::agent::Agent;
 use crate::sys::error::HostError;
-use crate::sys::root::SystemRoot;
 use crate::sys::{supervise, wait};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) fn start_thread(
-    root: &SystemRoot,
-    this_node: &ThisNode,
-    api: &Arc<RenewableApiClient>,
-) -> Result<(), HostError> {
-    let (root, this_node, api) = (root.clone(), this_node.clone(), api.clone());
+pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
+    let (root, this_node, api) = (agent.root.clone(), agent.this_node.clone(), agent.api_client.clone());
     let run = move || {
         wait::sleep(ROUND_INTERVAL);
         back_up_if_due(&root, &this_node, &api).map(ControlFlow::Continue)

@@ -13,7 +13,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use crate::agent::schedule::Change;
-use crate::agent::watches;
+use crate::agent::{Agent, watches};
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::watch::WatchTarget;
 use crate::api_client::{ApiClient, RenewableApiClient};
@@ -54,19 +54,14 @@ const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a step may keep failing to begin before it stops the rollout.
 const RETRY_LIMIT: Duration = Duration::from_secs(120);
 
-pub(super) fn start_threads(
-    root: &SystemRoot,
-    this_node: &ThisNode,
-    api: &Arc<RenewableApiClient>,
-    triggers: SyncSender<Change>,
-) -> Result<(), HostError> {
-    let server_root = root.clone();
+pub(super) fn start_threads(agent: &Agent<'_>) -> Result<(), HostError> {
+    let server_root = agent.root.clone();
     let serve = move || distribution::serve_files(&server_root).map(|never| match never {});
     supervise::start_job("distribution", serve, |reason| {
         info!("releases can't be passed on to other nodes: {reason}")
     })?;
-    let mut participant = Participant::new(root, this_node, api)?;
-    participant.triggers = Some(triggers);
+    let mut participant = Participant::new(agent.root, &agent.this_node, &agent.api_client)?;
+    participant.triggers = Some(agent.triggers.0.clone());
     let run_round = move || {
         let pause = participant.run_round().inspect_err(|_| participant.follow_lease_elsewhere())?;
         wait::sleep(pause.fixed);

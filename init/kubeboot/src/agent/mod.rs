@@ -129,7 +129,7 @@ impl<'a> Agent<'a> {
         // This comes before every step that may wait forever, because an admin who looks for a fault connects now.
         self.serve_admins();
         self.start_discovery();
-        if let Err(error) = screen::start_thread(self.root, &self.this_node, &self.api_client) {
+        if let Err(error) = screen::start_thread(self) {
             warn!("the screen does not show this node's health: {error}");
         }
         if self.this_node.settings.programs.exposes_metrics() {
@@ -155,7 +155,7 @@ impl<'a> Agent<'a> {
         }
         self.follow_rollouts()?;
         if self.this_node.is_control_plane() {
-            backups::start_thread(self.root, &self.this_node, &self.api_client)?;
+            backups::start_thread(self)?;
         }
         let applied = addons::AppliedAddOns::default();
         let mut schedule = tasks::build_schedule(self.this_node.is_control_plane(), &applied);
@@ -207,7 +207,7 @@ impl<'a> Agent<'a> {
         if std::mem::replace(&mut self.follows_rollouts, true) {
             return Ok(());
         }
-        cluster_upgrade::start_threads(self.root, &self.this_node, &self.api_client, self.triggers.0.clone())
+        cluster_upgrade::start_threads(self)
     }
 }
 

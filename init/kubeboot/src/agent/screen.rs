@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
 use model::api_objects::format_node_path;
@@ -11,11 +10,9 @@ use model::welcome::screen::{ScreenHeader, find_node_problem};
 use protocol::admin::known_clusters::format_fingerprint;
 use tracing::info;
 
-use crate::api_client::RenewableApiClient;
+use crate::agent::Agent;
 use crate::cluster::health_checks::read_boot_id;
-use crate::node::ThisNode;
 use crate::sys::error::HostError;
-use crate::sys::root::SystemRoot;
 use crate::sys::{supervise, terminals, wait};
 
 /// The first pause between two requests for the Node, which changes soon after a boot.
@@ -24,14 +21,10 @@ const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Starts the thread that draws for as long as the agent runs. Without a screen, it asks the API server nothing.
-pub(super) fn start_thread(
-    root: &SystemRoot,
-    this_node: &ThisNode,
-    api: &Arc<RenewableApiClient>,
-) -> Result<(), HostError> {
-    let (root, api, node) = (root.clone(), Arc::clone(api), this_node.node.clone());
-    let fingerprint = format_fingerprint(&compute_fingerprint(&this_node.cluster.identity_public_key()));
-    let (release, boot_id) = (this_node.release.version.clone(), read_boot_id(&root));
+pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
+    let (root, api, node) = (agent.root.clone(), agent.api_client.clone(), agent.this_node.node.clone());
+    let fingerprint = format_fingerprint(&compute_fingerprint(&agent.this_node.cluster.identity_public_key()));
+    let (release, boot_id) = (agent.this_node.release.version.clone(), read_boot_id(&root));
     // With this version, the API server answers from its cache.
     let path = format!("{}?resourceVersion=0", format_node_path(&node.name));
     let mut backoff = wait::Backoff::new(MIN_PAUSE, MAX_PAUSE);
