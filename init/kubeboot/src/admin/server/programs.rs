@@ -47,7 +47,7 @@ impl Default for Programs {
 /// Answers with the last lines of the journal.
 ///
 /// # Errors
-/// There is no such unit, and those of [`stream_program_output`].
+/// There is no such unit, and those of [`stream_journal`].
 pub fn write_logs(
     programs: &Programs,
     unit: Option<&str>,
@@ -55,8 +55,9 @@ pub fn write_logs(
     lines: u32,
     sink: &mut dyn AnswerSink,
 ) -> Result<u8, AbortError> {
+    let summary = "The logs can't be shown";
     if let Some(unit) = unit.filter(|unit| (programs.is_unit_unknown)(unit)) {
-        let (summary, reason) = ("The logs can't be shown", format!("there is no unit {unit}"));
+        let reason = format!("there is no unit {unit}");
         let fix = "correct the name, such as kubelet, or leave it out to see the logs of all units.";
         return Err(CommandError::new(Exit::BadInput, summary, reason, fix).into());
     }
@@ -64,13 +65,7 @@ pub fn write_logs(
     arguments.push(format!("--lines={lines}"));
     arguments.extend(unit.map(|unit| format!("--unit={unit}")));
     arguments.extend(follow.then(|| "--follow".to_owned()));
-    stream_program_output(
-        "The logs can't be shown",
-        &programs.journalctl,
-        &arguments,
-        programs.keepalive_interval,
-        sink,
-    )?;
+    stream_journal(summary, programs, &arguments, sink)?;
     Ok(Exit::Success.code())
 }
 
@@ -84,22 +79,21 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Answers with a program's output, redacted line by line, until the program ends or [`ADMIN_REQUEST_TIMEOUT`] has
+/// Answers with journalctl's output, redacted line by line, until the program ends or [`ADMIN_REQUEST_TIMEOUT`] has
 /// passed. At every `keepalive_interval`, the sink decides whether to continue.
 ///
 /// # Errors
 /// The program can't be started or fails, or the sink aborts the answer. A running program is killed then.
-pub fn stream_program_output(
+pub fn stream_journal(
     summary: &'static str,
-    program: &[String],
+    programs: &Programs,
     arguments: &[String],
-    keepalive_interval: Duration,
     sink: &mut dyn AnswerSink,
 ) -> Result<(), AbortError> {
     let failed =
         |reason: String| CommandError::new(Exit::Failure, summary, reason, "try again, or see: kubeboot status");
     let (name, first_arguments) =
-        program.split_first().ok_or_else(|| failed("no program is configured for it".to_owned()))?;
+        programs.journalctl.split_first().ok_or_else(|| failed("no program is configured for it".to_owned()))?;
     let child = Command::new(name)
         .args(first_arguments)
         .args(arguments)
@@ -124,8 +118,8 @@ pub fn stream_program_output(
     let (start, mut last_keepalive) = (Instant::now(), Instant::now());
     let mut redactor = Redactor::default();
     loop {
-        let part = receiver.recv_timeout(keepalive_interval);
-        if last_keepalive.elapsed() >= keepalive_interval || matches!(part, Err(RecvTimeoutError::Timeout)) {
+        let part = receiver.recv_timeout(programs.keepalive_interval);
+        if last_keepalive.elapsed() >= programs.keepalive_interval || matches!(part, Err(RecvTimeoutError::Timeout)) {
             sink.keep_alive()?;
             last_keepalive = Instant::now();
         }

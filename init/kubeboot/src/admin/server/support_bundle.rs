@@ -17,7 +17,7 @@ use protocol::admin::redact::Redactor;
 use serde_json::{Value, json};
 
 use crate::admin::server::inspection::run_inspection;
-use crate::admin::server::programs::{Programs, stream_program_output};
+use crate::admin::server::programs::{Programs, stream_journal};
 use crate::admin::server::store::ClusterApi;
 use crate::admin::sink::AnswerSink;
 use crate::api_client::paging::visit_items;
@@ -74,13 +74,9 @@ pub fn write_bundle(
     let mut bundle =
         BundleWriter { archive: tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default())), sink, now };
     for path in INCLUDED_FILES {
-        match files::read_optional(&root.path(path)) {
-            Ok(Some(contents)) => bundle.add_file(path.trim_start_matches('/'), contents)?,
-            Ok(None) => {}
-            Err(error) => {
-                bundle.add_file(path.trim_start_matches('/'), format!("can't be read: {error}\n").into_bytes())?
-            }
-        }
+        let Some(contents) = files::read_optional(&root.path(path)).transpose() else { continue };
+        let contents = contents.unwrap_or_else(|error| format!("can't be read: {error}\n").into_bytes());
+        bundle.add_file(path.trim_start_matches('/'), contents)?;
     }
     let kubeboot = programs.kubeboot.to_string_lossy().into_owned();
     bundle.add_program_output("status.json", &kubeboot, &["status", "--why", "--output=json"])?;
@@ -101,18 +97,12 @@ pub fn write_bundle(
         ("journal-before.txt", &["--boot=-1", "--lines=10000"]),
         ("kernel.txt", &["--dmesg", "--lines=10000"]),
     ];
-    let Programs { journalctl, keepalive_interval, .. } = programs;
     for (name, extra_arguments) in journal {
         let mut text = Vec::new();
         let arguments = ["--no-pager", "--quiet", "--output=short-iso-precise"].iter().chain(extra_arguments);
         let arguments: Vec<String> = arguments.map(|argument| (*argument).to_owned()).collect();
-        if let Err(AbortError::Failed(error)) = stream_program_output(
-            "The journal was not collected",
-            journalctl,
-            &arguments,
-            *keepalive_interval,
-            &mut text,
-        ) {
+        let collected = stream_journal("The journal was not collected", programs, &arguments, &mut text);
+        if let Err(AbortError::Failed(error)) = collected {
             text.extend_from_slice(error.report.to_line().as_bytes());
         }
         bundle.add_file(name, text)?;
