@@ -130,16 +130,8 @@ impl AccountStore {
     /// # Errors
     /// A call fails.
     pub fn add_admin_if_unknown(&self, line: &AdminKeyLine, changed_by: &str, now: u64) -> Result<bool, HostError> {
-        let admin = AdminObject {
-            key_line: line.clone(),
-            listed: true,
-            changed_by: changed_by.to_owned(),
-            changed_at: now,
-            resource_version: None,
-        };
-        self.update_object(&format_admin_object_name(&line.key), |before| {
-            Ok(before.is_none().then(|| admin.to_config_map()))
-        })
+        let admin = build_admin_record(line, true, changed_by, now, None);
+        self.update_object(&format_admin_object_name(&line.key), |before| Ok(before.is_none().then(|| admin.clone())))
     }
 
     /// Records an admin as listed or as removed. Returns false if that is recorded already.
@@ -153,16 +145,7 @@ impl AccountStore {
                 return Ok(None);
             }
             let resource_version = before.and_then(|before| before.resource_version);
-            Ok(Some(
-                AdminObject {
-                    key_line: line.clone(),
-                    listed,
-                    changed_by: changed_by.to_owned(),
-                    changed_at: now,
-                    resource_version,
-                }
-                .to_config_map(),
-            ))
+            Ok(Some(build_admin_record(line, listed, changed_by, now, resource_version)))
         };
         self.update_object(&format_admin_object_name(&line.key), change)
     }
@@ -198,6 +181,11 @@ impl AccountStore {
             "{name} is changed by others again and again: {MAX_ATTEMPTS} attempts failed"
         )))
     }
+}
+
+fn build_admin_record(line: &AdminKeyLine, listed: bool, by: &str, now: u64, version: Option<String>) -> Value {
+    let (key_line, changed_by) = (line.clone(), by.to_owned());
+    AdminObject { key_line, listed, changed_by, changed_at: now, resource_version: version }.to_config_map()
 }
 
 /// Finds the bindings that name a user.
