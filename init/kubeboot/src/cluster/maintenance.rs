@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use model::api_objects::{NODES_PATH, Node, format_node_path};
 use model::paths;
-use protocol::admin::AbortError;
 use serde_json::json;
 
-use crate::cluster::node_removal::RemovalStepError;
 use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
+use crate::cluster::node_removal::{KeepAlive, RemovalStepError};
 use crate::node::ThisNode;
 use crate::release::staging::lock_maintenance;
 use crate::sys::error::{Context, HostError};
@@ -27,7 +26,7 @@ pub fn drain_this_node(
     root: &SystemRoot,
     this_node: &ThisNode,
     limit: Duration,
-    keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
+    keep_alive: KeepAlive,
 ) -> Result<(), RemovalStepError> {
     let api = this_node.api_client(root).context("can't cordon the node")?;
     let path = format_node_path(&this_node.node.name);

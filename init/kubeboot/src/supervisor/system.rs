@@ -10,11 +10,10 @@ use model::slots::UnusableReleaseError;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::swap::SwapStep;
 use model::upgrade::trial::Crash;
-use protocol::admin::AbortError;
 
 use crate::cluster::health_checks::HealthObserver;
 use crate::cluster::maintenance;
-use crate::cluster::node_removal::RemovalStepError;
+use crate::cluster::node_removal::{KeepAlive, RemovalStepError};
 use crate::etcd::{self, snapshots};
 use crate::node::ThisNode;
 use crate::release::release_mount;
@@ -25,8 +24,6 @@ use crate::sys::{systemd, wait};
 use crate::upgrade::cluster::store::is_lease_lost;
 use crate::upgrade::observer::{TrialObserver, read_last_message};
 use crate::upgrade::trial::{RealSystem, TrialSystem};
-
-pub(super) type KeepAlive<'a> = &'a mut dyn FnMut() -> Result<(), AbortError>;
 
 pub(super) trait System: TrialSystem {
     /// Returns when the machine booted according to its clock.

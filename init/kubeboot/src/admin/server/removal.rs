@@ -43,9 +43,7 @@ pub fn remove_node(
         let mut keepalive = Keepalive::start(keepalive_interval);
         match removal.run_step(step, drain_timeout.unwrap_or_default(), &mut || keepalive.send_if_due(sink)) {
             Ok(()) => {}
-            Err(RemovalStepError::Aborted(AbortError::Failed(error))) => {
-                return Err(error.with_state(state()).into());
-            }
+            Err(RemovalStepError::Aborted(AbortError::Failed(error))) => return Err(error.with_state(state()).into()),
             Err(RemovalStepError::Aborted(AbortError::OutputClosed)) => return Err(AbortError::OutputClosed),
             Err(RemovalStepError::Failed(reason)) => {
                 return Err(build_removal_error(&facts.name, &reason.to_string()).with_state(state()).into());

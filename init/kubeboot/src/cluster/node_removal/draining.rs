@@ -8,7 +8,7 @@ use model::node_removal::{PodReference, build_eviction, select_pods_to_evict};
 use protocol::admin::AbortError;
 
 use crate::api_client::ApiClient;
-use crate::cluster::node_removal::RemovalStepError;
+use crate::cluster::node_removal::{KeepAlive, RemovalStepError};
 use crate::sys::error::HostError;
 use crate::sys::{clock, wait};
 
@@ -66,7 +66,7 @@ impl NodePods for ApiNodePods<'_> {
 pub(in crate::cluster) fn drain_node(
     pods: &dyn NodePods,
     limit: Duration,
-    keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
+    keep_alive: KeepAlive,
 ) -> Result<(), RemovalStepError> {
     let start = pods.now();
     let time_left = || limit.saturating_sub(pods.now().saturating_sub(start));
@@ -106,7 +106,7 @@ fn run_eviction_round(
     pods: &dyn NodePods,
     first_listing: &mut Option<Vec<PodReference>>,
     time_left: &dyn Fn() -> Duration,
-    keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
+    keep_alive: KeepAlive,
 ) -> Result<EvictionRound, AbortError> {
     keep_alive()?;
     let timeout = time_left().min(API_CALL_TIMEOUT);

@@ -50,6 +50,9 @@ impl From<HostError> for RemovalStepError {
     }
 }
 
+/// Is called while a step takes long. Its error ends the step.
+pub type KeepAlive<'a> = &'a mut dyn FnMut() -> Result<(), AbortError>;
+
 /// The removal of one node.
 pub trait NodeRemoval {
     /// Returns what is known of the node.
@@ -60,12 +63,7 @@ pub trait NodeRemoval {
     ///
     /// # Errors
     /// [`RemovalStepError`]: why the step was not completed.
-    fn run_step(
-        &self,
-        step: &RemovalStep,
-        limit: Duration,
-        keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
-    ) -> Result<(), RemovalStepError>;
+    fn run_step(&self, step: &RemovalStep, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError>;
 }
 
 /// Loads what is known of the node with this name, or returns why that is impossible.
@@ -115,10 +113,6 @@ impl ClusterNodeRemoval {
         Ok(ClusterNodeRemoval { api, this_node, store, etcd_urls, root: root.clone(), facts })
     }
 
-    fn pods(&self) -> ApiNodePods<'_> {
-        ApiNodePods { api: &self.api, node: &self.facts.name }
-    }
-
     /// Creates a client for every API server, because each reads the admission policies by itself.
     fn api_server_clients(&self) -> Result<Vec<ApiClient>, ApiError> {
         let known = list_published_servers(&self.api)?;
@@ -128,29 +122,15 @@ impl ClusterNodeRemoval {
             .collect()
     }
 
-    fn execute_step(&self, step: &RemovalStep) -> Result<(), HostError> {
-        let node = format_node_path(&self.facts.name);
-        match step {
-            RemovalStep::Cordon => {
-                let patch = json!({"spec": {"unschedulable": true}});
-                not_found_to_none(self.api.merge_patch(&node, &patch)).map(drop).map_err(HostError::from)
-            }
-            // `run_step` handles this step, because it may take long.
-            RemovalStep::Drain => Ok(()),
-            RemovalStep::RevokeWorker | RemovalStep::RevokeControlPlane => match &self.facts.record {
-                Some(record) => revoke_access(&self.api, &self.store, record, || self.api_server_clients()),
-                None => Ok(()),
-            },
-            RemovalStep::RemoveEtcdMember { id } => {
-                let (client, members) = etcd::connect_to_healthy_member(&self.root, &self.etcd_urls)?;
-                match members.iter().any(|member| member.id == *id) {
-                    true => client.remove_member(*id),
-                    false => Ok(()),
-                }
-            }
-            RemovalStep::DeleteNode => self.api.delete(&node).map(drop).map_err(HostError::from),
-            RemovalStep::DeleteRecord => self.store.delete_node(&self.facts.name).map(drop),
-        }
+    fn drain_pods(&self, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError> {
+        let node = &self.facts.name;
+        drain_node(&ApiNodePods { api: &self.api, node }, limit, keep_alive).map_err(|error| match error {
+            RemovalStepError::Failed(error) => RemovalStepError::Failed(error.advise(format!(
+                "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its \
+                 pods, use --without-drain. To let pods run on it again: kubectl uncordon {node}"
+            ))),
+            aborted => aborted,
+        })
     }
 }
 
@@ -159,23 +139,29 @@ impl NodeRemoval for ClusterNodeRemoval {
         &self.facts
     }
 
-    fn run_step(
-        &self,
-        step: &RemovalStep,
-        limit: Duration,
-        keep_alive: &mut dyn FnMut() -> Result<(), AbortError>,
-    ) -> Result<(), RemovalStepError> {
+    fn run_step(&self, step: &RemovalStep, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError> {
+        let node = format_node_path(&self.facts.name);
         match step {
-            RemovalStep::Drain => drain_node(&self.pods(), limit, keep_alive).map_err(|error| match error {
-                RemovalStepError::Failed(error) => RemovalStepError::Failed(error.advise(format!(
-                    "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its \
-                     pods, use --without-drain. To let pods run on it again: kubectl uncordon {}",
-                    self.facts.name
-                ))),
-                aborted => aborted,
-            }),
-            other => Ok(self.execute_step(other)?),
+            RemovalStep::Cordon => {
+                let patch = json!({"spec": {"unschedulable": true}});
+                not_found_to_none(self.api.merge_patch(&node, &patch)).map_err(HostError::from)?;
+            }
+            RemovalStep::Drain => self.drain_pods(limit, keep_alive)?,
+            RemovalStep::RevokeWorker | RemovalStep::RevokeControlPlane => {
+                if let Some(record) = &self.facts.record {
+                    revoke_access(&self.api, &self.store, record, || self.api_server_clients())?;
+                }
+            }
+            RemovalStep::RemoveEtcdMember { id } => {
+                let (client, members) = etcd::connect_to_healthy_member(&self.root, &self.etcd_urls)?;
+                if members.iter().any(|member| member.id == *id) {
+                    client.remove_member(*id)?;
+                }
+            }
+            RemovalStep::DeleteNode => _ = self.api.delete(&node).map_err(HostError::from)?,
+            RemovalStep::DeleteRecord => _ = self.store.delete_node(&self.facts.name)?,
         }
+        Ok(())
     }
 }
 
@@ -200,22 +186,15 @@ fn revoke_access(
 /// policies before it answers again.
 fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) -> Result<(), HostError> {
     let object = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name}});
-    let check_rejection = |server: &ApiClient| match server.dry_run_post_as_node(
-        NODES_PATH,
-        &object,
-        &node.name,
-        &profile::derive_node_uid(&node.public_key),
-    ) {
+    let uid = profile::derive_node_uid(&node.public_key);
+    let check_rejection = |api: &ApiClient| match api.dry_run_post_as_node(NODES_PATH, &object, &node.name, &uid) {
         Ok(_) => Err("an API server would still accept it".to_owned()),
         // The API server names the policy that denied a request only in its message.
         Err(ApiError::ErrorResponse { message, .. }) if !message.contains(removed_nodes::NAME) => Err(message),
         Err(_) => Ok(()),
     };
-    let result =
-        wait::wait_until("every API server to reject the removed machine", limit, REJECTION_POLL_INTERVAL, || {
-            servers.iter().try_for_each(check_rejection)
-        });
-    result.map_err(HostError::from)
+    let check_all = || servers.iter().try_for_each(check_rejection);
+    Ok(wait::wait_until("every API server to reject the removed machine", limit, REJECTION_POLL_INTERVAL, check_all)?)
 }
 
 /// The id of the node's etcd member, if it has one, and whether the other members keep a quorum without it.

@@ -22,7 +22,7 @@ use model::upgrade::swap::SwapStep;
 use model::upgrade::trial::Crash;
 
 use crate::boot::slot::activate_release;
-use crate::cluster::node_removal::RemovalStepError;
+use crate::cluster::node_removal::{KeepAlive, RemovalStepError};
 use crate::node::{ThisNode, read_active_release, revision};
 use crate::reconfigure::system::SettingsSystem;
 use crate::release::release_store::StoredRelease;
@@ -30,7 +30,7 @@ use crate::release::sample::TestMachine;
 use crate::release::staging;
 use crate::server::tests::real::create_founder;
 use crate::supervisor::Supervisor;
-use crate::supervisor::system::{KeepAlive, System};
+use crate::supervisor::system::System;
 use crate::sys::error::HostError;
 use crate::sys::files;
 use crate::upgrade::observer::TrialObserver;
