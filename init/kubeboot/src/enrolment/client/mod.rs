@@ -174,7 +174,7 @@ impl EnrolmentClient {
     /// Asks every known server. If none gives a definite answer and the setting `join` is empty, asks the control
     /// planes on the local network too.
     fn try_all_servers(&self) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
-        let mut errors = match self.try_servers(&self.servers) {
+        let errors = match self.try_servers(&self.servers) {
             Ok(reply) => return Ok(reply),
             Err(errors) => errors,
         };
@@ -185,45 +185,32 @@ impl EnrolmentClient {
             Ok(servers) => self.try_servers(&servers),
             // For a node, the news is that its known control planes don't answer, not that the search found no others.
             Err(_) if !errors.is_empty() => Err(errors),
-            Err(error) => {
-                errors.push(error);
-                Err(errors)
-            }
+            Err(error) => Err(vec![error]),
         }
     }
 
     /// Searches the local network for control planes.
     fn discover_servers(&self) -> Result<Vec<ServerAddress>, JoinAttemptError> {
         systemd::notify_watchdog();
-        let (searched_place, own_address) =
-            (discovery_text::describe_search_scope(self.node.address), self.node.address.to_string());
-        let mut discovered =
-            match (self.discover)(&DiscoveryKey::from_fingerprint(&self.credential.cluster_fingerprint())) {
-                Ok(discovered) => discovered,
-                Err(reason) => {
-                    return Err(JoinAttemptError::NoServerDiscovered {
-                        searched_place,
-                        reason: Some(reason.to_string()),
-                    });
-                }
-            };
+        let not_found = |reason: Option<String>| JoinAttemptError::NoServerDiscovered {
+            searched_place: discovery_text::describe_search_scope(self.node.address),
+            reason,
+        };
+        let key = DiscoveryKey::from_fingerprint(&self.credential.cluster_fingerprint());
+        let mut discovered = (self.discover)(&key).map_err(|reason| not_found(Some(reason.to_string())))?;
         // A node knows its cluster, so answers of other clusters don't matter.
         if let Credential::NodeKey(cluster) = &self.credential
             && let Some(cluster_id) = decode_hex(&cluster.id)
         {
             discovered.retain_clusters(|cluster| *cluster == cluster_id);
         }
-        match discovered.clusters().len() {
-            0 => Err(JoinAttemptError::NoServerDiscovered { searched_place, reason: None }),
-            // A returning control plane also receives its own answer.
-            1 => match discovered.hosts().into_iter().filter(|server| server.host != own_address).collect::<Vec<_>>() {
-                servers if servers.is_empty() => {
-                    Err(JoinAttemptError::NoServerDiscovered { searched_place, reason: None })
-                }
-                servers => Ok(servers),
-            },
-            _ => Err(JoinAttemptError::SeveralClusters { clusters: discovered.descriptions() }),
+        if discovered.clusters().len() > 1 {
+            return Err(JoinAttemptError::SeveralClusters { clusters: discovered.descriptions() });
         }
+        // A returning control plane also receives its own answer.
+        let own_address = self.node.address.to_string();
+        let servers: Vec<_> = discovered.hosts().into_iter().filter(|server| server.host != own_address).collect();
+        if servers.is_empty() { Err(not_found(None)) } else { Ok(servers) }
     }
 
     /// Asks every control plane once whether the machine is still a node of the cluster, and where the API servers
@@ -275,6 +262,7 @@ impl EnrolmentClient {
         let server = address.to_string();
         let unreachable =
             |error: ChannelError| JoinAttemptError::Unreachable { server: server.clone(), reason: error.to_string() };
+        let failed = |error: HandshakeError| JoinAttemptError::HandshakeFailed { server: server.clone(), error };
         let mut channel = Channel::connect(address, self.tls_config.clone(), self.timeouts).map_err(unreachable)?;
         let machine = JoiningMachine {
             name: self.node.name.clone(),
@@ -292,12 +280,7 @@ impl EnrolmentClient {
             let event = match &answer {
                 Ok(bytes) => JoinEvent::Message(bytes),
                 Err(ChannelError::TimedOut) => JoinEvent::TimedOut,
-                Err(ChannelError::TooLong(malformed)) => {
-                    return Err(JoinAttemptError::HandshakeFailed {
-                        server,
-                        error: HandshakeError::MalformedMessage(*malformed),
-                    });
-                }
+                Err(ChannelError::TooLong(error)) => return Err(failed(HandshakeError::MalformedMessage(*error))),
                 Err(ChannelError::Closed | ChannelError::Failed(_)) => JoinEvent::Closed,
             };
             match handshake.handle((self.clock)(), &event) {
@@ -306,11 +289,10 @@ impl EnrolmentClient {
                     channel.close();
                     return Ok(enrolled);
                 }
-                JoinStep::Failed(error) => return Err(JoinAttemptError::HandshakeFailed { server, error }),
+                JoinStep::Failed(error) => return Err(failed(error)),
             }
         }
-        let error = HandshakeError::UnexpectedMessage { expected: "grant", received: "another message" };
-        Err(JoinAttemptError::HandshakeFailed { server, error })
+        Err(failed(HandshakeError::UnexpectedMessage { expected: "grant", received: "another message" }))
     }
 
     /// Combines the grant with the machine's settings.
