@@ -168,33 +168,26 @@ fn admit_connection(socket: &TcpStream, from: IpAddr, state: &Arc<ServerState>) 
         return None;
     }
     let handle = socket.as_fd().try_clone_to_owned().ok()?;
-    let id = {
-        let mut connections = state.lock_connections();
-        match connections.limiter.accept(clock::monotonic(), from) {
-            AcceptOutcome::Accepted { id, evicted } => {
-                // The task of the evicted connection notices the end of its stream.
-                if let Some(socket) = evicted.and_then(|dropped| connections.sockets.remove(&dropped)) {
-                    let _ = socket.shutdown(Shutdown::Both);
-                }
-                connections.sockets.insert(id, handle.into());
-                id
+    let mut connections = state.lock_connections();
+    let refusal = match connections.limiter.accept(clock::monotonic(), from) {
+        AcceptOutcome::Accepted { id, evicted } => {
+            // The task of the evicted connection notices the end of its stream.
+            if let Some(socket) = evicted.and_then(|dropped| connections.sockets.remove(&dropped)) {
+                let _ = socket.shutdown(Shutdown::Both);
             }
-            AcceptOutcome::RateLimited => {
-                drop(connections);
-                state.log_unauthenticated(&format!("enrolment: {from} opens connections too fast: not served for now"));
-                return None;
-            }
-            AcceptOutcome::Full => {
-                drop(connections);
-                state.log_unauthenticated(
-                    "enrolment: no connection is free: all belong to machines that are joining, or are still closing",
-                );
-                return None;
-            }
+            connections.sockets.insert(id, handle.into());
+            drop(connections);
+            debug!(id, "enrolment: {from} has connected");
+            return Some(ConnectionGuard { id, server: state.clone() });
+        }
+        AcceptOutcome::RateLimited => format!("{from} opens connections too fast: not served for now"),
+        AcceptOutcome::Full => {
+            "no connection is free: all belong to machines that are joining, or are still closing".to_owned()
         }
     };
-    debug!(id, "enrolment: {from} has connected");
-    Some(ConnectionGuard { id, server: state.clone() })
+    drop(connections);
+    state.log_unauthenticated(&format!("enrolment: {refusal}"));
+    None
 }
 
 impl ServerState {
