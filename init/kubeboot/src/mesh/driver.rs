@@ -282,7 +282,7 @@ impl<'a> MeshDriver<'a> {
             }
             MeshAction::MemberEvicted(id) => {
                 self.reported_down.remove(&id);
-                info!("mesh: a node was removed: node key {}", format_node_id(&id));
+                info!("mesh: a node was removed: node key {}", encode_hex(&id.0));
             }
             MeshAction::PersistKey(key) => {
                 info!("mesh: now using the mesh key of epoch {}", key.epoch);
@@ -420,10 +420,6 @@ fn compute_record_check_delay(admins: Option<&KnownAdmins>, unix_now: UnixSecond
     let remaining =
         admins.map_or(Duration::MAX, |known| Duration::from_secs(known.valid_until.saturating_sub(unix_now)));
     remaining.clamp(Duration::from_secs(1), RECORD_CHECK_INTERVAL)
-}
-
-fn format_node_id(id: &NodeId) -> String {
-    encode_hex(&id.0)
 }
 
 #[cfg(test)]

@@ -72,11 +72,9 @@ impl RecordPublisher {
         if key_epoch == 0 {
             return Ok(false);
         }
-        let rotation = match objects.send_request(&ApiRequest::Get(key_rotation::CONFIG_MAP_NAME.to_owned()))? {
-            ApiResponse::Object(Some(object)) => {
-                KeyRotation::from_config_map(&object).map_err(HostError::unexpected)?
-            }
-            _ => KeyRotation::default(),
+        let rotation = match objects.find_object(key_rotation::CONFIG_MAP_NAME)? {
+            Some(object) => KeyRotation::from_config_map(&object).map_err(HostError::unexpected)?,
+            None => KeyRotation::default(),
         };
         let save = |rotation: &KeyRotation| {
             let (object, exists) = (rotation.to_config_map(), rotation.resource_version.is_some());
@@ -130,8 +128,6 @@ fn collect_admin_keys(
 /// Lists the node keys that were removed from the cluster. Objects whose name does not have kubeboot's format are
 /// skipped.
 fn list_removed_nodes(objects: &dyn ConfigMapApi) -> Result<BTreeSet<NodeId>, HostError> {
-    match objects.send_request(&ApiRequest::ListByLabel(objects::KIND_LABEL, objects::REMOVAL_KIND.to_owned()))? {
-        ApiResponse::List(list) => Ok(list.iter().filter_map(objects::read_removed_key).map(NodeId).collect()),
-        _ => Ok(BTreeSet::new()),
-    }
+    let removals = objects.list_by_label(objects::KIND_LABEL, objects::REMOVAL_KIND)?;
+    Ok(removals.iter().filter_map(objects::read_removed_key).map(NodeId).collect())
 }
