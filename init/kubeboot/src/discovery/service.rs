@@ -6,8 +6,6 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use model::hex::decode_hex;
-use model::paths;
 use model::token::compute_fingerprint;
 use protocol::discovery::{
     DiscoveredControlPlanes, DiscoveryAnswer, DiscoveryEvent, DiscoveryKey, DiscoveryResponder, DuplicateClusterWatch,
@@ -62,9 +60,7 @@ impl DuplicateClusterWarning {
 /// # Errors
 /// The cluster's id is damaged, or the thread can't be started.
 pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, HostError> {
-    let cluster_id = decode_hex(&this_node.cluster.id);
-    let cluster_id = cluster_id
-        .ok_or_else(|| HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD)))?;
+    let cluster_id = this_node.decode_cluster_id()?;
     let address = this_node.node.address;
     let own_answer = DiscoveryAnswer { cluster_id, address: (address, enrolment::PORT).into() };
     let (bootstrap_key, identity_key) =

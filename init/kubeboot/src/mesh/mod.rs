@@ -21,7 +21,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use model::hex::decode_hex;
 use model::paths;
 use model::records::ApiEndpoints;
 use protocol::mesh::PORT;
@@ -63,12 +62,9 @@ impl DriverConfig {
     /// # Errors
     /// The cluster record contains an invalid id.
     pub fn for_node(root: &SystemRoot, this_node: &ThisNode) -> Result<Self, HostError> {
-        let cluster_id = decode_hex(&this_node.cluster.id);
         Ok(DriverConfig {
             root: root.clone(),
-            cluster_id: cluster_id.ok_or_else(|| {
-                HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD))
-            })?,
+            cluster_id: this_node.decode_cluster_id()?,
             identity_key: this_node.cluster.identity_public_key(),
             node_name: this_node.node.name.clone(),
             address: SocketAddr::new(this_node.node.address, PORT),

@@ -112,6 +112,12 @@ impl ThisNode {
         }
     }
 
+    /// Returns the cluster's id as bytes.
+    pub fn decode_cluster_id(&self) -> Result<[u8; 16], HostError> {
+        model::hex::decode_hex(&self.cluster.id)
+            .ok_or_else(|| HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD)))
+    }
+
     /// Returns whether this node runs a control plane.
     pub fn is_control_plane(&self) -> bool {
         self.settings.role != Some(Role::Worker)

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use model::certificates::Sign as _;
 use model::cluster_records::statement::NodeStatement;
-use model::hex::decode_hex;
 use model::paths;
 use model::release::ReleaseVersion;
 use model::settings::Cidr;
@@ -46,8 +45,7 @@ pub fn build_admin_lookup(
     this_node: &ThisNode,
     mesh: Option<MeshStatusReader>,
 ) -> Result<Box<AdminLookup>, HostError> {
-    let cluster_id = decode_hex(&this_node.cluster.id)
-        .ok_or_else(|| HostError::unexpected(format!("{} is damaged: its id is invalid", paths::CLUSTER_RECORD)))?;
+    let cluster_id = this_node.decode_cluster_id()?;
     let (root, identity_key, cache) =
         (root.clone(), this_node.cluster.identity_public_key(), disk::AdminRecordCache::default());
     Ok(Box::new(move |key| {
