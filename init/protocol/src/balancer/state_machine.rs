@@ -252,26 +252,15 @@ impl Balancer {
     pub fn poll_actions(&mut self, now: Duration) -> Vec<BalancerAction> {
         let mut actions: Vec<BalancerAction> =
             std::mem::take(&mut self.log_lines).into_iter().map(BalancerAction::Log).collect();
-        let to_disconnect: Vec<(SocketAddr, u32)> = self
-            .servers
-            .iter()
-            .filter(|server| server.connections > 0 && self.should_disconnect(now, server))
-            .map(|server| (server.address, server.connections))
-            .collect();
-        for (address, count) in to_disconnect {
+        let must_disconnect = |server: &&Server| server.connections > 0 && self.should_disconnect(now, server);
+        for &Server { address, connections, .. } in self.servers.iter().filter(must_disconnect) {
             actions.push(BalancerAction::Log(format!(
-                "{count} connections to {address} are closed, so that their clients connect again"
+                "{connections} connections to {address} are closed, so that their clients connect again"
             )));
             actions.push(BalancerAction::Disconnect(address));
         }
-        let is_drained = |server: &Server| server.removed_at.is_some() && server.connections == 0;
-        actions.extend(
-            self.servers
-                .iter()
-                .filter(|server| is_drained(server))
-                .map(|server| BalancerAction::Remove(server.address)),
-        );
-        self.servers.retain(|server| !is_drained(server));
+        let drained = self.servers.extract_if(.., |server| server.removed_at.is_some() && server.connections == 0);
+        actions.extend(drained.map(|server| BalancerAction::Remove(server.address)));
         for server in self.servers.iter_mut().filter(|server| !server.is_checking && now >= server.next_check) {
             server.is_checking = true;
             server.last_check = Some(now);
@@ -325,7 +314,6 @@ impl Balancer {
                 _ => None,
             },
             preferred: preferred == Some(server.address),
-
             draining: server.removed_at.is_some(),
         };
         BalancerView { format: BalancerView::FORMAT_VERSION, servers: self.servers.iter().map(view_server).collect() }
