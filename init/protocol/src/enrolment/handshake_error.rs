@@ -314,14 +314,7 @@ fn explain_admin_rejection(rejection: Rejection, by: &VerifiedNode) -> Explanati
             format!("the worker {name} can't read the request; its log says why"),
             &["use the kubeboot of its release"],
         ),
-        (_, VerifiedNode::ControlPlane) => explain_control_plane_admin_rejection(rejection),
-    }
-}
-
-/// Explains why a control plane rejected an admin.
-fn explain_control_plane_admin_rejection(rejection: Rejection) -> Explanation {
-    match rejection {
-        Rejection::NotAccepted => explain(
+        (Rejection::NotAccepted, VerifiedNode::ControlPlane) => explain(
             "this ssh key does not administer the cluster",
             &[
                 "use --identity with an admin's key (ssh-add -l lists the keys in your ssh agent)",
@@ -329,8 +322,10 @@ fn explain_control_plane_admin_rejection(rejection: Rejection) -> Explanation {
                 "or start a control plane with it: kubeboot.admin=",
             ],
         ),
-        Rejection::Busy => explain("the control plane is busy", &["try again in a moment"]),
-        _ => {
+        (Rejection::Busy, VerifiedNode::ControlPlane) => {
+            explain("the control plane is busy", &["try again in a moment"])
+        }
+        (_, VerifiedNode::ControlPlane) => {
             explain("the control plane can't read the request; its log says why", &["use the kubeboot of its release"])
         }
     }
