@@ -68,15 +68,11 @@ impl EnrolmentServer {
         mesh: Option<MeshStatusReader>,
     ) -> Result<Self, HostError> {
         let release = this_node.release.effective_version().map_err(HostError::unexpected)?;
-        let admin_service = ControlPlaneAdmin::new(root, this_node, api.clone());
         Ok(EnrolmentServer {
             root: root.clone(),
             this_node: this_node.clone(),
             store: EnrolmentStore::new(api.clone()),
-            admin_service: match mesh {
-                Some(mesh) => admin_service.with_mesh(mesh),
-                None => admin_service,
-            },
+            admin_service: ControlPlaneAdmin::new(root, this_node, api.clone()).with_mesh(mesh),
             api,
             is_open: AtomicBool::new(false),
             identity_key: issue::load_ed25519_key(root, paths::IDENTITY_KEY)?,

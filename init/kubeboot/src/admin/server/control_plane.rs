@@ -27,7 +27,7 @@ use crate::admin::server::{maintenance, removal};
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::api_client::RenewableApiClient;
 use crate::api_client::config_maps::ConfigMapApi;
-use crate::cluster::node_removal::{ClusterNodeRemoval, NodeRemoval, RemovalLookup};
+use crate::cluster::node_removal::{ClusterNodeRemoval, RemovalLookup};
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
 use crate::mesh::MeshStatusReader;
@@ -54,10 +54,6 @@ pub struct ControlPlaneAdmin {
     permits: Permits,
 }
 
-fn make_removal_lookup(root: SystemRoot) -> impl Fn(&str) -> Result<Box<dyn NodeRemoval>, HostError> {
-    move |name| Ok(Box::new(ClusterNodeRemoval::load(&root, name)?))
-}
-
 impl ControlPlaneAdmin {
     /// Creates the service for this machine and its API server.
     pub fn new(root: &SystemRoot, this_node: &ThisNode, api: Arc<RenewableApiClient>) -> Self {
@@ -73,21 +69,22 @@ impl ControlPlaneAdmin {
         programs: Programs,
     ) -> Self {
         let recorded_admins = RecordedAdmins::new(root, config_maps.clone());
+        let lookup_root = root.clone();
         ControlPlaneAdmin {
             machine: MachineAdmin { root: root.clone(), programs },
             this_node: this_node.clone(),
             accounts: AccountStore::new(config_maps.clone()),
             store: EnrolmentStore::new(config_maps),
             cluster_api,
-            removal_lookup: Box::new(make_removal_lookup(root.clone())),
+            removal_lookup: Box::new(move |name| Ok(Box::new(ClusterNodeRemoval::load(&lookup_root, name)?))),
             recorded_admins,
             permits: Permits::default(),
         }
     }
 
-    /// Adds the mesh, which tells who is an admin while the API does not answer.
+    /// Adds the mesh, if there is one. It tells who is an admin while the API does not answer.
     #[must_use]
-    pub fn with_mesh(mut self, mesh: MeshStatusReader) -> Self {
+    pub fn with_mesh(mut self, mesh: Option<MeshStatusReader>) -> Self {
         self.recorded_admins = self.recorded_admins.with_mesh(mesh);
         self
     }

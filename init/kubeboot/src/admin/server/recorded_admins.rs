@@ -58,8 +58,8 @@ impl RecordedAdmins {
     }
 
     /// Adds the mesh as a second source.
-    pub fn with_mesh(self, mesh: MeshStatusReader) -> Self {
-        RecordedAdmins { mesh: Some(mesh), ..self }
+    pub fn with_mesh(self, mesh: Option<MeshStatusReader>) -> Self {
+        RecordedAdmins { mesh, ..self }
     }
 
     /// Queries the recorded admins and keeps the list. Returns a list read after this call started. Parallel calls
@@ -195,7 +195,7 @@ mod tests {
         let root = SystemRoot::at(folder.path());
         std::fs::create_dir_all(root.path(paths::STATE)).unwrap();
         let api = Arc::new(FakeApi::default());
-        let recorded_admins = RecordedAdmins::new(&root, api.clone()).with_mesh(mesh_with_removed(&[BOB]));
+        let recorded_admins = RecordedAdmins::new(&root, api.clone()).with_mesh(Some(mesh_with_removed(&[BOB])));
         let admin = [ADA, BOB, CARL].map(|key| public_line(key, "somebody")).into();
         let settings = Settings { admin, ..Settings::default() };
         let is_admin = |key: u8| recorded_admins.is_admin(&settings, &key_line(key).key);
