@@ -37,14 +37,17 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which the balancer notifies systemd's watchdog.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The files that the balancer reads and writes.
-#[derive(Debug, Clone)]
+/// The files that the balancer reads and writes. The authority is in PEM, and the view is written when it changes.
+#[derive(Debug, Clone, clap::Args)]
 pub struct BalancerFiles {
-    /// The list of API servers.
+    /// The list of API servers
+    #[arg(long, value_name = "FILE", default_value = model::paths::API_ENDPOINTS)]
     pub endpoints: PathBuf,
-    /// The cluster's CA certificate in PEM.
+    /// The cluster's certificate authority
+    #[arg(long, value_name = "FILE", default_value = model::paths::CLUSTER_CA)]
     pub authority: PathBuf,
-    /// The balancer's view of the servers. Written when it changes.
+    /// Where to write the balancer's state
+    #[arg(long, value_name = "FILE", default_value = model::paths::BALANCER_VIEW)]
     pub view: PathBuf,
 }
 
