@@ -405,8 +405,9 @@ impl ControlPlaneAdmin {
         let failed_after_record =
             failed(&format!("{name} is recorded and has no new certificate; the same command continues."));
         let before = find_user_bindings(&*self.cluster_api, name).map_err(&failed_after_record)?;
+        let (own, others): (Vec<_>, Vec<_>) = before.into_iter().partition(|binding| binding.managed_by_kubeboot);
         // The role of a binding can't be changed, so another role needs another binding.
-        for outdated in before.iter().filter(|binding| binding.managed_by_kubeboot && !user.is_bound_by(binding)) {
+        for outdated in own.iter().filter(|binding| !user.is_bound_by(binding)) {
             self.cluster_api.delete(&outdated.api_path()).map_err(&failed_after_record)?;
         }
         self.cluster_api.apply(&user.role_binding()).map_err(&failed_after_record)?;
@@ -414,12 +415,7 @@ impl ControlPlaneAdmin {
         let namespace =
             namespace_path.map_or(Ok(Value::Null), |path| self.cluster_api.get(&path)).map_err(&failed_after_record)?;
         let mut notes: Vec<String> = user.escalation_warning(&namespace).map(str::to_owned).into_iter().collect();
-        notes.extend(
-            before
-                .iter()
-                .filter(|binding| !binding.managed_by_kubeboot)
-                .map(|binding| format!("{binding} names this user, too")),
-        );
+        notes.extend(others.iter().map(|binding| format!("{binding} names this user, too")));
         let issued =
             self.issue_certificate(&user.certificate_spec(), public_key, now, notes).map_err(failed_after_record)?;
         write_json(sink, &issued)
@@ -440,8 +436,9 @@ impl ControlPlaneAdmin {
             let reason = format!("there is no user {name}");
             return Err(CommandError::new(Exit::Failure, summary, reason, "list the users: kubeboot user list").into());
         }
+        let (own, others): (Vec<_>, Vec<_>) = bindings.into_iter().partition(|binding| binding.managed_by_kubeboot);
         let mut deleted_bindings = Vec::new();
-        for binding in bindings.iter().filter(|binding| binding.managed_by_kubeboot) {
+        for binding in &own {
             let state = match deleted_bindings.as_slice() {
                 [] => "Nothing was changed.".to_owned(),
                 deleted => format!("Deleted: {}.", deleted.join(", ")),
@@ -460,19 +457,13 @@ impl ControlPlaneAdmin {
             self.accounts.set_user(name, revoked).map_err(|reason| failed(reason).with_state(state))?;
         }
         let still_valid = user.filter(|user| user.expires > now);
-        write_json(
-            sink,
-            &UserRevocation {
-                name: name.to_owned(),
-                certificate_until: still_valid.as_ref().map(|user| format_time(user.expires)),
-                deleted_bindings,
-                remaining_bindings: bindings
-                    .iter()
-                    .filter(|binding| !binding.managed_by_kubeboot)
-                    .map(ToString::to_string)
-                    .collect(),
-                groups: still_valid.map(|user| user.groups).unwrap_or_default(),
-            },
-        )
+        let revocation = UserRevocation {
+            name: name.to_owned(),
+            certificate_until: still_valid.as_ref().map(|user| format_time(user.expires)),
+            deleted_bindings,
+            remaining_bindings: others.iter().map(ToString::to_string).collect(),
+            groups: still_valid.map(|user| user.groups).unwrap_or_default(),
+        };
+        write_json(sink, &revocation)
     }
 }
