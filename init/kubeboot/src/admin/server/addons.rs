@@ -5,7 +5,7 @@ use model::kubernetes::addons::AddOn;
 use model::settings::manifests;
 use protocol::admin::redact::redact_line;
 
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, reject_input};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::cluster::{addons, inventory};
@@ -33,10 +33,7 @@ pub(super) fn apply_manifests(
     if !text.is_empty() {
         sink.read_upload(0, &mut text).map_err(HostError::from)?;
     }
-    let mut objects = manifests::parse_json_objects(&text).map_err(|found| {
-        let summary = "The manifests were not applied";
-        MaintenanceError::Explained(CommandError::new(Exit::BadInput, summary, found, "correct the file."))
-    })?;
+    let mut objects = manifests::parse_json_objects(&text).map_err(|found| reject_input(found, "correct the file."))?;
     manifests::sort_for_applying(&mut objects);
     let wanted = AddOn { name: name.to_owned(), objects };
     let apply = || inventory::apply_own_manifests(&this_node.api_client(root)?, wanted, purge);

@@ -39,6 +39,10 @@ pub(super) fn refuse_with_reasons(reasons: Vec<String>) -> MaintenanceError {
     MaintenanceError::Explained(error)
 }
 
+pub(super) fn reject_input(reason: impl ToString, fix: &str) -> MaintenanceError {
+    MaintenanceError::Explained(CommandError::new(Exit::BadInput, "", reason, fix))
+}
+
 pub(super) fn fail(reason: impl ToString, state: &str, fix: &str) -> MaintenanceError {
     MaintenanceError::Explained(CommandError::new(Exit::Failure, "", reason, fix).with_state(state))
 }

@@ -65,14 +65,8 @@ fn dispatch_request(
         MaintenanceRequest::ReleaseList {} => Ok(write_json(sink, &read_release_status(root)?)?),
         MaintenanceRequest::EtcdList {} => Ok(write_json(sink, &snapshots::list_snapshots(root))?),
         _ if maintenance::is_shutting_down(root) => Err(refuse("the machine is stopping", "wait until it is back.")),
-        MaintenanceRequest::Upgrade { source, options, plan_only, now, cluster } => {
-            let request = upgrade::UpgradeRequest {
-                source,
-                options: *options,
-                plan_only: *plan_only,
-                admin_time: *now,
-                cluster: *cluster,
-            };
+        &MaintenanceRequest::Upgrade { ref source, options, plan_only, now: admin_time, cluster } => {
+            let request = upgrade::UpgradeRequest { source, options, plan_only, admin_time, cluster };
             upgrade::stage_release(root, &this_node, caller, &request, sink)
         }
         MaintenanceRequest::Rollback { reboot, force } => {

@@ -15,7 +15,7 @@ use model::upgrade::UpgradeOptions;
 use protocol::admin::maintenance::SettingsAction;
 use serde_json::{Value, json};
 
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse, refuse_with_reasons};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse, refuse_with_reasons, reject_input};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::service::Caller;
 use crate::admin::sink::{AnswerSink, write_json};
@@ -110,12 +110,7 @@ impl Cluster<'_> {
         let wanted =
             addons::read_selection(self.api, self.this_node, Some(&revision))?.lay_over(&self.this_node.settings);
         if let Some(conflict) = find_address_conflict(&wanted, &addresses) {
-            return Err(MaintenanceError::Explained(CommandError::new(
-                Exit::BadInput,
-                "",
-                conflict,
-                "choose other addresses.",
-            )));
+            return Err(reject_input(conflict, "choose other addresses."));
         }
         let usual = object.parse_config().map_or(UpgradeOptions::DEFAULT, |config| config.options);
         let options = UpgradeOptions { hold: hold.unwrap_or(usual.hold), ..usual }.with_timeout(timeout);
