@@ -131,22 +131,24 @@ impl ClientExchange {
 /// The error for the client: the frame is no request, comes from another release, or asks for something that is not
 /// allowed.
 pub fn parse_request(bytes: &[u8]) -> Result<AdminRequest, CommandError> {
-    let unreadable = |reason: &str| {
-        CommandError::new(Exit::BadInput, UNREADABLE_REQUEST, reason, "use the kubeboot of its release.")
-    };
     let body = match Frame::decode(bytes) {
         Ok(Frame::Request(body)) => body,
-        Ok(other) => return Err(unreadable(&format!("expected a request, found {}", other.name()))),
-        Err(error) => return Err(unreadable(&error.to_string())),
+        Ok(other) => return Err(report_unreadable(format!("expected a request, found {}", other.name()))),
+        Err(error) => return Err(report_unreadable(error)),
     };
     let request = AdminRequest::from_json(&body).map_err(|category| match category {
         serde_json::error::Category::Data => {
-            unreadable("it has a request, a field or a value that this release does not know")
+            report_unreadable("it has a request, a field or a value that this release does not know")
         }
-        _ => unreadable("it is not JSON"),
+        _ => report_unreadable("it is not JSON"),
     })?;
     request.validate()?;
     Ok(request)
+}
+
+/// Builds the error for a request that the node can't read.
+pub fn report_unreadable(reason: impl ToString) -> CommandError {
+    CommandError::new(Exit::BadInput, UNREADABLE_REQUEST, reason, "use the kubeboot of its release.")
 }
 
 /// Rewrites the error of a node that is older than a request. The node's own advice, to use the client of its release,

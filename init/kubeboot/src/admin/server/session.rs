@@ -21,12 +21,7 @@ pub fn serve_admin(channel: &mut Channel, service: &dyn AdminService, caller: &C
     channel.set_timeouts(ChannelTimeouts { message: CLIENT_TIMEOUT, total: ADMIN_REQUEST_TIMEOUT });
     let request = match channel.receive(max_length::REQUEST) {
         Ok(bytes) => exchange::parse_request(&bytes),
-        Err(ChannelError::TooLong(malformed)) => Err(CommandError::new(
-            Exit::BadInput,
-            "The node can't read the request",
-            malformed,
-            "use the kubeboot of its release.",
-        )),
+        Err(ChannelError::TooLong(malformed)) => Err(exchange::report_unreadable(malformed)),
         Err(reason) => return info!("admin {} at {from} sent no request: {reason}", caller.name),
     };
     let request = match request {
