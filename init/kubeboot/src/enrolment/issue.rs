@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use model::certificates::shared_keys::{HeldKey, SharedKey};
+use model::certificates::shared_keys::SharedKey;
 use model::certificates::{CertificateAuthority, CertificateSpec, UnixSeconds};
 use model::cluster_records::NodeRecord;
 use model::cluster_records::statement::NodeStatement;
@@ -37,8 +37,8 @@ pub fn build_grant(
     certificates: &[CertificateOrder],
     now: UnixSeconds,
 ) -> Result<Grant, HostError> {
-    let issued: Result<Vec<String>, HostError> =
-        certificates.iter().map(|order| issue_certificate(root, order, now)).collect();
+    let issue = |order: &CertificateOrder| sign_certificate(root, &order.spec, &order.spki, now).context(order.leaf);
+    let issued: Result<Vec<String>, HostError> = certificates.iter().map(issue).collect();
     let certificates = issued?.try_into().map_err(|_| HostError::unexpected("expected four certificate requests"))?;
     let (authorities, keys): (&[CertificateAuthority], &[SharedKey]) = match node.role {
         NodeRole::ControlPlane => (&CertificateAuthority::ALL, &SharedKey::ALL),
@@ -47,6 +47,7 @@ pub fn build_grant(
     let read_certificate = |authority: &CertificateAuthority| {
         read_public_file(root, authority.certificate_path()).map(|text| (*authority, text))
     };
+    let read_secret = |key: &SharedKey| read_bytes(root, key.path()).map(|bytes| (*key, bytes));
     Ok(Grant {
         role: node.role,
         mesh_key: mesh_key::read_mesh_key(root)?,
@@ -54,7 +55,7 @@ pub fn build_grant(
         settings: shared::render_toml(&this_node.pinned.settings),
         authorities: authorities.iter().map(read_certificate).collect::<Result<_, HostError>>()?,
         certificates,
-        secrets: keys.iter().map(|key| read_secret(root, *key)).collect::<Result<_, HostError>>()?,
+        secrets: keys.iter().map(read_secret).collect::<Result<_, HostError>>()?,
         statement: match node.role {
             NodeRole::Worker => Some(issue_statement(root, this_node, node, now)?),
             NodeRole::ControlPlane => None,
@@ -71,10 +72,6 @@ fn issue_statement(
 ) -> Result<NodeStatement, HostError> {
     let ClusterIdentity { id, .. } = ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?;
     Ok(NodeStatement::issue(&id, node, now, &load_ed25519_key(root, paths::IDENTITY_KEY)?))
-}
-
-fn issue_certificate(root: &SystemRoot, order: &CertificateOrder, now: UnixSeconds) -> Result<String, HostError> {
-    sign_certificate(root, &order.spec, &order.spki, now).context(order.leaf)
 }
 
 /// Signs a certificate (PEM) for a public key (SubjectPublicKeyInfo, DER) with the authority's key on disk.
@@ -102,10 +99,6 @@ pub fn read_public_file(root: &SystemRoot, path: &str) -> Result<String, HostErr
     let text =
         std::str::from_utf8(&bytes).map_err(|_| HostError::unexpected(format!("{path} is damaged: expected text")))?;
     Ok(text.to_owned())
-}
-
-fn read_secret(root: &SystemRoot, key: SharedKey) -> Result<HeldKey, HostError> {
-    read_bytes(root, key.path()).map(|bytes| (key, bytes))
 }
 
 /// Lists the API servers from the cluster's own record, or only this machine's if there is none.

@@ -275,15 +275,11 @@ impl EnrolmentStore {
         Ok(if all_deleted { valid.iter().map(|token| token.record.expires_at).min() } else { Some(now) })
     }
 
-    /// Deletes a token by its object's name. Returns false if there is none.
+    /// Deletes a token or a node by its object's name. Returns false if there is none.
     ///
     /// # Errors
     /// A request failed, or the object keeps changing.
-    pub fn delete_token(&self, name: &str) -> Result<bool, HostError> {
-        self.delete_object(name)
-    }
-
-    fn delete_object(&self, name: &str) -> Result<bool, HostError> {
+    pub fn delete_object(&self, name: &str) -> Result<bool, HostError> {
         for _ in 0..MAX_API_REQUESTS {
             let Some(object) = self.config_maps.find_object(name)? else { return Ok(false) };
             let resource_version = objects::read_resource_version(&object).unwrap_or_default();

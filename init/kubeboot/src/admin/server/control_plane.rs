@@ -283,7 +283,7 @@ impl ControlPlaneAdmin {
                 write_json(sink, &json!({"tokens": tokens::build_token_list(&tokens, &nodes, now), "damaged": damaged}))
             }
             AdminRequest::TokenRevoke { id } => {
-                match self.store.delete_token(&format!("token-{id}")).map_err(failed)? {
+                match self.store.delete_object(&format!("token-{id}")).map_err(failed)? {
                     true => write_json(sink, &json!({"revoked": id})),
                     false => {
                         let reason = format!("there is no token with the id {id}");

@@ -232,7 +232,9 @@ fn check_bootstrap_objects_are_created_once(
     let tokens = list_tokens(store);
     assert_eq!(tokens.iter().filter(|token| token.record.origin == TokenOrigin::Bootstrap).count(), 2);
     let control_plane = tokens.iter().find(|token| token.record.role == NodeRole::ControlPlane).unwrap();
-    assert!(store.delete_token(&control_plane.name()).unwrap() && !store.delete_token(&control_plane.name()).unwrap());
+    assert!(
+        store.delete_object(&control_plane.name()).unwrap() && !store.delete_object(&control_plane.name()).unwrap()
+    );
     enrolments[0].prepare_objects().unwrap();
     assert_eq!(list_tokens(store).len(), 1, "a deleted token does not come back");
 }

@@ -268,7 +268,7 @@ impl AttackRunner<'_> {
         )));
 
         let (revoked, name) = self.create_token(69, now + 3600, None);
-        assert!(self.machine.store().delete_token(&name).unwrap());
+        assert!(self.machine.store().delete_object(&name).unwrap());
         let log_text = "its token is unknown: never created here, revoked, or long expired";
         assert!(is_token_rejected(&self.expect_failed_join(
             "a revoked token",
