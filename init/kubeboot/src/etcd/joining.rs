@@ -106,13 +106,9 @@ struct OtherLearner(Option<(u64, Duration)>);
 impl OtherLearner {
     /// Returns whether this learner has existed for too long.
     fn has_timed_out(&mut self, id: u64, now: Duration) -> bool {
-        match self.0 {
-            Some((known, since)) if known == id => now.saturating_sub(since) >= LEARNER_TIMEOUT,
-            _ => {
-                self.0 = Some((id, now));
-                false
-            }
-        }
+        self.0.take_if(|(known, _)| *known != id);
+        let (_, since) = *self.0.get_or_insert((id, now));
+        now.saturating_sub(since) >= LEARNER_TIMEOUT
     }
 }
 

@@ -255,10 +255,8 @@ pub fn save_endpoints(root: &SystemRoot, record: &ApiEndpoints) -> Result<bool, 
 /// Returns whether the other members no longer list a member with this node's name. Returns `false` if none can
 /// be asked.
 pub fn was_removed(root: &SystemRoot, node: &NodeIdentity) -> bool {
-    let members = connect_to_healthy_member(root, &list_other_client_urls(root, node.address))
-        .map(|(_, members)| members)
-        .unwrap_or_default();
-    !members.is_empty() && !members.iter().any(|member| member.name == node.name)
+    connect_to_healthy_member(root, &list_other_client_urls(root, node.address))
+        .is_ok_and(|(_, members)| !members.is_empty() && !members.iter().any(|member| member.name == node.name))
 }
 
 /// The result of an attempt to promote this machine's etcd member from learner to voter.
