@@ -119,16 +119,12 @@ impl ConnectionLimiter {
         } else {
             return AcceptOutcome::Accepted { id: self.insert(source), evicted: None };
         };
-        match evicted {
-            None => AcceptOutcome::Full,
-            Some(evicted) => {
-                let removed = self.connections.remove(&evicted);
-                if removed.is_some_and(|(_, stage)| stage >= ConnectionStage::KnowsFingerprint) {
-                    self.evicted_unfinished.insert(evicted);
-                }
-                AcceptOutcome::Accepted { id: self.insert(source), evicted: Some(evicted) }
-            }
+        let Some(evicted) = evicted else { return AcceptOutcome::Full };
+        let removed = self.connections.remove(&evicted);
+        if removed.is_some_and(|(_, stage)| stage >= ConnectionStage::KnowsFingerprint) {
+            self.evicted_unfinished.insert(evicted);
         }
+        AcceptOutcome::Accepted { id: self.insert(source), evicted: Some(evicted) }
     }
 
     /// Records that a client has shown more. Returns false if its connection was evicted in the meantime.
