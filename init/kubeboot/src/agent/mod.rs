@@ -125,6 +125,7 @@ impl<'a> Agent<'a> {
     }
 
     fn run(&mut self, events: &mut EventWriter) -> Result<Infallible, HostError> {
+        let start = clock::monotonic();
         self.start_mesh();
         // This comes before every step that may wait forever, because an admin who looks for a fault connects now.
         self.serve_admins();
@@ -141,7 +142,7 @@ impl<'a> Agent<'a> {
         if self.this_node.is_control_plane() {
             etcd_upkeep::start_thread(self.root, &self.this_node)?;
         }
-        let has_pod_cidr = self.await_api_server(&mut watch, events);
+        let has_pod_cidr = self.await_api_server(start, &mut watch, events);
         self.await_node_ready(has_pod_cidr);
         systemd::notify_ready("the node's other services start");
         self.this_node.reload_settings(self.root);

@@ -29,6 +29,9 @@ use crate::{etcd, renewal};
 
 /// How long a kubelet gets to show that it needs no restart. That would delay the other static pods for longer.
 const KUBELET_REPORT_TIME: Duration = Duration::from_secs(3);
+/// After a longer absence of the API server, each of the kubelet's watches pauses for up to a minute by itself. Without
+/// that of the Services it starts only static pods, whatever it reports (`makeEnvironmentVariables` in its source).
+const BRIEF_API_ABSENCE: Duration = Duration::from_secs(25);
 
 impl Agent<'_> {
     /// Starts the mesh in the background. Nothing waits for it.
@@ -161,8 +164,13 @@ impl Agent<'_> {
 
     /// Waits until the API server is ready. A new cluster's API server serves requests for several seconds before that,
     /// while it creates its roles, and the founder's node becomes Ready meanwhile. Returns whether the node's pod CIDR
-    /// is taken care of.
-    pub(super) fn await_api_server(&mut self, watch: &mut ClockWatch, events: &mut EventWriter) -> bool {
+    /// is taken care of. The agent has begun its work at `start`, and so has the kubelet.
+    pub(super) fn await_api_server(
+        &mut self,
+        start: Duration,
+        watch: &mut ClockWatch,
+        events: &mut EventWriter,
+    ) -> bool {
         systemd::notify_status("waiting for the API server");
         let mut backoff = wait::Backoff::new(MIN_RETRY_PAUSE, MAX_STARTUP_RETRY_PAUSE);
         // In a cluster that this machine joined, the controller-manager assigns the pod CIDR.
@@ -171,8 +179,11 @@ impl Agent<'_> {
         let (mut is_kubelet_backing_off, mut has_answered) = (false, false);
         let mut next_renewal = clock::monotonic() + FIRST_RENEWAL_DELAY;
         let mut next_removal_check = next_renewal;
+        let mut first_answer = None;
         loop {
-            match self.api().get_text("/readyz") {
+            let answer = self.api().get_text("/readyz");
+            first_answer = first_answer.or(answer.is_ok().then(clock::monotonic));
+            match answer {
                 Ok((200, _)) => break,
                 Ok(_) if is_new_cluster => {
                     has_answered = true;
@@ -202,7 +213,8 @@ impl Agent<'_> {
             backoff.pause();
         }
         self.api_silent_since = None;
-        if is_kubelet_backing_off && !self.has_kubelet_reconnected() {
+        let was_brief = first_answer.is_some_and(|time| time < start + BRIEF_API_ABSENCE);
+        if is_kubelet_backing_off && !(was_brief && self.has_kubelet_reconnected()) {
             restart_kubelet();
         }
         has_pod_cidr
