@@ -18,6 +18,8 @@ pub type Labs = BTreeMap<TestRelease, Arc<Lab>>;
 
 /// What a run prepares once for each release.
 pub struct Lab {
+    /// The factory release in its image.
+    pub release: TestRelease,
     /// The disk image under test.
     pub image: PathBuf,
     /// The version of Kubernetes in the image: `1.37.2`.
@@ -46,11 +48,12 @@ impl Lab {
     ///
     /// # Errors
     /// The folder or the admin key can't be created.
-    pub fn new(test_image: &TestImage, backends: Vec<Box<dyn Backend>>, folder: PathBuf) -> Result<Self> {
+    pub fn new(release: TestRelease, test_image: &TestImage, backends: Vec<Box<dyn Backend>>, folder: PathBuf) -> Result<Self> {
         std::fs::create_dir_all(&folder).with_context(|| format!("can't create {}", folder.display()))?;
         let kubectl = folder.join("kubectl");
         symlink(&test_image.kube_binary, &kubectl).with_context(|| format!("can't create {}", kubectl.display()))?;
         Ok(Self {
+            release,
             image: test_image.image.disk(),
             kubernetes_version: test_image.kubernetes_version.clone(),
             backends,

@@ -15,7 +15,7 @@ use test_run::{TestRun, check_prerequisites, run_checks_and_scenarios};
 use crate::random::{SeededRandom, generate_seed};
 use crate::runner::{Deadline, ScenarioJob};
 use crate::scenario::{Scenario, Schedule};
-use crate::scenarios::{self, POWER_CUT_SCENARIO};
+use crate::scenarios::{self, CAMPAIGN_SCENARIO, Campaign, POWER_CUT_SCENARIO};
 use crate::summary::{RunSummary, TestCounts};
 use crate::test_image::TestRelease;
 use crate::{benchmark, checks, conformance, git};
@@ -41,10 +41,22 @@ pub struct CliOptions {
     fast: bool,
     /// Run every scenario and the slow checks: builds without caches, an older Kubernetes, official binaries, fuzzing,
     /// twenty power cuts. What has passed in an unfinished run with the same sources is not repeated
-    #[arg(long)]
+    #[arg(long, group = "timed")]
     long: bool,
-    /// With --long: start nothing after this many minutes, except the core. The next run continues there
-    #[arg(long, value_name = "N", requires = "long")]
+    /// Run a fault campaign instead: the seed draws stories of admins' acts and faults, and kubeboot's promises are
+    /// checked after each
+    #[arg(long, group = "timed")]
+    #[arg(conflicts_with_all = ["fast", "only", "prepare", "bench", "mutations", "conformance", "list"])]
+    campaign: bool,
+    /// With --campaign: play the stories of this file, such as the stories.log of a failure or a part of it
+    #[arg(long, value_name = "FILE", requires = "campaign", conflicts_with = "minutes")]
+    replay: Option<PathBuf>,
+    /// With --campaign: install the machines from the last released commit
+    #[arg(long, requires = "campaign")]
+    released: bool,
+    /// With --long: start nothing after this many minutes, except the core. The next run continues there. With
+    /// --campaign: begin stories for this many minutes [default: 30]
+    #[arg(long, value_name = "N", requires = "timed")]
     minutes: Option<u32>,
     /// With --long: forget what has passed, and begin anew
     #[arg(long, requires = "long")]
@@ -53,7 +65,7 @@ pub struct CliOptions {
     /// kubeboot that is compiled incrementally
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
-    /// With --only: test kubeboot as it is shipped, as every other run does
+    /// With --only or --campaign: test kubeboot as it is shipped, as every other run does
     #[arg(long)]
     shipped: bool,
     /// Test nothing, but build all that is slow and that no edit changes; with --only or --long, also what those
@@ -105,6 +117,7 @@ Examples:
   ./qemu-tests/run --seed 7                       the scenarios that seed 7 selects, with the same choices
   ./qemu-tests/run --only preflight               every scenario about preflight
   ./qemu-tests/run --only 'power cut' --seed 7    that one power cut again
+  ./qemu-tests/run --campaign --seed 7 --minutes 60    an hour of faults
   ./qemu-tests/run --bench ready --backend uml    how long a boot takes
   ./qemu-tests/run --mutations 20 --seed 7        whether tests detect twenty changes of the code
   ./qemu-tests/run --conformance network          upstream's conformance tests of SIG Network
@@ -146,6 +159,9 @@ const EXTRAS_DEADLINE: Duration = Duration::from_secs(40 * 60);
 /// How many power cuts a run makes: normally, and with `--long`.
 const POWER_CUT_COUNTS: (usize, usize) = (3, 20);
 
+/// How many half hours of campaigns a run with `--long` has.
+const CAMPAIGN_COUNT: usize = 6;
+
 /// Runs what the options ask for and prints the results. Returns whether everything passed.
 ///
 /// # Errors
@@ -160,6 +176,9 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
             &options.only,
             seed,
         );
+    }
+    if options.campaign {
+        return run_campaign(options);
     }
     options.validate_names()?;
     let options = &CliOptions { changed_paths: options.list_changed_paths()?, ..options.clone() };
@@ -217,9 +236,9 @@ impl CliOptions {
             .with_context(|| format!("the checkout has no commit {commit:?}. Fix: give --since one from git log"))
     }
 
-    /// Only tests that are named get the quick build. `--conformance` takes names too, but of upstream's tests.
+    /// Only campaigns and tests that are named get the quick build. `--conformance` takes names too, but of upstream's tests.
     fn profile(&self) -> BuildProfile {
-        let is_quick = !self.only.is_empty() && !self.shipped && !self.long && self.conformance.is_none();
+        let is_quick = (self.campaign || !self.only.is_empty()) && !self.shipped && !self.long && self.conformance.is_none();
         if is_quick { BuildProfile::Quick } else { BuildProfile::Shipped }
     }
 
@@ -324,7 +343,11 @@ impl CliOptions {
         let mut jobs = Vec::new();
         for scenario in self.selected_scenarios(seed) {
             let power_cuts = if self.long { POWER_CUT_COUNTS.1 } else { POWER_CUT_COUNTS.0 };
-            let repetitions = if scenario.name == POWER_CUT_SCENARIO && !has_given_seed { power_cuts } else { 1 };
+            let repetitions = match scenario.name {
+                POWER_CUT_SCENARIO if !has_given_seed => power_cuts,
+                CAMPAIGN_SCENARIO if !has_given_seed && self.long => CAMPAIGN_COUNT,
+                _ => 1,
+            };
             for _ in 0..repetitions {
                 // 32 bits are short enough to type.
                 let seed = if has_given_seed { seed } else { random.next_u64() >> 32 };
@@ -333,6 +356,16 @@ impl CliOptions {
         }
         jobs
     }
+}
+
+/// Runs a fault campaign. Returns whether every promise has held.
+fn run_campaign(options: &CliOptions) -> Result<bool> {
+    let seed = options.seed.map_or_else(generate_seed, Ok)?;
+    let campaign = Campaign::new(seed, options.minutes.unwrap_or(30), options.replay.as_deref())?;
+    let run = TestRun::start()?;
+    let checkout = run.prepare_lab(options, TestRelease::Default)?;
+    let released = options.released.then(|| run.prepare_lab(options, TestRelease::Released)).transpose()?;
+    campaign.run(released.as_ref().unwrap_or(&checkout), &checkout)
 }
 
 /// Runs the mutation tests, which are a separate program. Returns whether it succeeded.

@@ -264,7 +264,7 @@ impl TestRun {
         if options.backend != Some(BackendKind::Uml) {
             backends.push(Box::new(QemuBackend::new(&self.cache, test_image.tools.clone(), test_image.image.clone())?));
         }
-        Lab::new(&test_image, backends, self.folder.join(release.name()))
+        Lab::new(release, &test_image, backends, self.folder.join(release.name()))
     }
 }
 

@@ -7,6 +7,7 @@ mod admin;
 mod attacks;
 mod bad_input;
 mod bootstrap;
+mod campaign;
 mod clouds;
 mod consoles;
 mod control_planes;
@@ -34,6 +35,7 @@ mod upgrade;
 mod var_partition;
 mod workload;
 
+pub use campaign::{CAMPAIGN_SCENARIO, Campaign};
 pub use power_cut::POWER_CUT_SCENARIO;
 pub(crate) use upgrade::measure_boot_and_swap;
 pub use workload::{PRIVILEGED_NAMESPACE, run_on_only_node};
@@ -106,6 +108,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "image/builder/src/os_upgrade",
         ],
     ),
+    group(campaign::SCENARIOS, &["qemu-tests/src/scenarios/campaign", "init/model/src/cluster_status"]),
     group(
         addresses::SCENARIOS,
         &[

@@ -1,0 +1,98 @@
+//! The admin's commands. Any of them may fail during a fault, so a failure is an answer and no error.
+
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::cluster::Cluster;
+use super::lock;
+use super::node::Node;
+use super::timeline::Promise;
+use crate::command::BackgroundProcess;
+use crate::transcript::take_last_lines;
+use crate::wait::{PollOutcome, wait_until};
+
+/// For a command that only asks.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The exit code of a Rust program after a panic.
+const PANICKED: i32 = 101;
+
+/// How a command has ended.
+#[derive(Debug, Clone)]
+pub(super) struct Answer {
+    /// None if it was stopped at its time limit.
+    pub(super) code: Option<i32>,
+    pub(super) stdout: String,
+    pub(super) stderr: String,
+}
+
+impl Answer {
+    pub(super) fn is_success(&self) -> bool {
+        self.code == Some(0)
+    }
+
+    /// Returns all that the command has printed.
+    pub(super) fn text(&self) -> String {
+        format!("{}{}", self.stdout, self.stderr)
+    }
+
+    /// Returns the standard output of a command that has succeeded.
+    pub(super) fn require_success(self) -> Result<String> {
+        ensure!(self.is_success(), "{}: {}", self.describe_end(), take_last_lines(&self.text(), 4));
+        Ok(self.stdout)
+    }
+
+    fn describe_end(&self) -> String {
+        self.code.map_or_else(|| "stopped at its time limit".to_owned(), |code| format!("exit {code}"))
+    }
+}
+
+impl Cluster<'_> {
+    /// Runs kubeboot against a machine for something that changes nothing. Only `commands.log` records it.
+    pub(super) fn ask(&self, node: &Node, arguments: &[&str]) -> Result<Answer> {
+        self.run_kubeboot(node, arguments, QUERY_TIMEOUT)
+    }
+
+    /// Runs kubeboot against a machine as an act of the admin, who reads its output. The timeline and the ledger record it.
+    pub(super) fn command(&self, node: &Node, arguments: &[&str], limit: Duration) -> Result<Answer> {
+        let line = format!("kubeboot --node {} {}", node.name, arguments.join(" "));
+        self.timeline.note(format!("$ {line}"));
+        let answer = self.run_kubeboot(node, arguments, limit)?;
+        self.timeline.note(format!("{}: {line}\n{}", answer.describe_end(), take_last_lines(&answer.text(), 8)));
+        lock(&self.ledger).commands.push((line, answer.clone()));
+        Ok(answer)
+    }
+
+    fn run_kubeboot(&self, node: &Node, arguments: &[&str], limit: Duration) -> Result<Answer> {
+        let start = self.timeline.format_time();
+        let answer = run_bounded(self.client.build_command(node.index(), &self.key, arguments), limit)?;
+        let line = format!("kubeboot --node {} {}", node.name, arguments.join(" "));
+        let (now, end) = (self.timeline.format_time(), answer.describe_end());
+        let mut log = File::options().create(true).append(true).open(self.env.folder.join("commands.log"))?;
+        log.write_all(format!("{start} to {now}, {end}: {line}\n{}\n", answer.text()).as_bytes())?;
+        if answer.code == Some(PANICKED) {
+            self.timeline.report_broken(Promise::Fixes, format!("{line} has panicked: {}", answer.stderr));
+        }
+        Ok(answer)
+    }
+}
+
+/// Runs a program without input, and kills it at the limit.
+pub(super) fn run_bounded(mut command: Command, limit: Duration) -> Result<Answer> {
+    let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
+    command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    let mut process = BackgroundProcess(command.spawn()?);
+    let status = wait_until("a command to end", limit, Duration::from_millis(100), || {
+        process.0.try_wait().ok().flatten().map_or_else(|| PollOutcome::Pending(String::new()), PollOutcome::Met)
+    });
+    drop(process);
+    let read = |mut file: File| -> Result<String> {
+        let mut bytes = Vec::new();
+        file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    Ok(Answer { code: status.ok().and_then(|status| status.code()), stdout: read(stdout)?, stderr: read(stderr)? })
+}

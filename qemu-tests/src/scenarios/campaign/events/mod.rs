@@ -1,0 +1,33 @@
+//! The events of stories. Each has a file, and an entry in one of the two lists.
+
+mod power_cut;
+
+use anyhow::Result;
+
+use super::cluster::Cluster;
+use super::story::Step;
+
+/// Something that an admin does, or that happens to a cluster.
+pub(super) struct Event {
+    /// One word, for the text of stories.
+    pub(super) name: &'static str,
+    /// One word for each way in which it can happen. The seed draws one, so a word that is repeated is more likely.
+    pub(super) variants: &'static [&'static str],
+    /// Makes it happen, beside other events, and returns when it is over. A fault ends by then, or is left in the ledger
+    /// or in a machine's power. An error means that it has not taken effect, which breaks no promise.
+    pub(super) run: fn(&Cluster, &Step) -> Result<()>,
+}
+
+/// What admins do.
+pub(super) const ADMIN_EVENTS: &[Event] = &[
+];
+
+/// What happens to them.
+pub(super) const FAULTS: &[Event] = &[
+    power_cut::EVENT,
+];
+
+/// Lets a fault last. Its length is a part of the story, so this waits for no condition.
+fn hold(step: &Step) {
+    std::thread::sleep(step.duration());
+}

@@ -1,0 +1,39 @@
+//! What events tell the checks: what they have left broken, and which losses the admin has agreed to.
+
+use std::time::SystemTime;
+
+use anyhow::Result;
+
+use super::cluster::Cluster;
+use super::commands::Answer;
+
+/// Something that a person can do without a login, such as opening a port of the network.
+pub(super) type Repair = Box<dyn Fn(&Cluster) -> Result<()> + Send + Sync>;
+
+/// A fault that stays until a printed fix asks for its repair.
+pub(super) struct LastingFault {
+    /// For the timeline: `the network drops UDP 8472 to cp-1`.
+    pub(super) description: String,
+    /// A fix asks for the repair if it contains one of these texts.
+    pub(super) asked_by: Vec<String>,
+    pub(super) repair: Repair,
+}
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    pub(super) lasting_faults: Vec<LastingFault>,
+    /// Each act of the admin, with its answer.
+    pub(super) commands: Vec<(String, Answer)>,
+    /// The machines whose disks an event has destroyed. Their volumes are lost through no fault of kubeboot.
+    pub(super) destroyed_machines: Vec<String>,
+    /// Set when a story has taken etcd back in time, by a restore or a recovery. Writes that were acknowledged before
+    /// this time must have stayed. The check of the history takes it.
+    pub(super) restored_to: Option<SystemTime>,
+}
+
+impl Ledger {
+    /// Notes that what was written after this time may be lost.
+    pub(super) fn allow_loss_since(&mut self, time: SystemTime) {
+        self.restored_to = Some(self.restored_to.map_or(time, |earlier| earlier.min(time)));
+    }
+}
