@@ -29,6 +29,8 @@ pub(super) struct Ledger {
     /// Set when a story has taken etcd back in time, by a restore or a recovery. Writes that were acknowledged before
     /// this time must have stayed. The check of the history takes it.
     pub(super) restored_to: Option<SystemTime>,
+    /// The admin's last good text of the cluster's settings. A new cluster has an empty one.
+    pub(super) good_settings: String,
 }
 
 impl Ledger {

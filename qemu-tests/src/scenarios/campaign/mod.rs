@@ -7,6 +7,7 @@ mod ledger;
 mod node;
 mod play;
 mod promises;
+mod settings;
 mod story;
 mod timeline;
 
