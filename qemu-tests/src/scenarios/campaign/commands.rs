@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -53,22 +54,27 @@ impl Answer {
 impl Cluster<'_> {
     /// Runs kubeboot against a machine for something that changes nothing. Only `commands.log` records it.
     pub(super) fn ask(&self, node: &Node, arguments: &[&str]) -> Result<Answer> {
-        self.run_kubeboot(node, arguments, QUERY_TIMEOUT)
+        self.ask_until(node, arguments, &AtomicBool::new(false))
+    }
+
+    /// Does the same as [`Cluster::ask`], and stops the command when `is_over` is set.
+    pub(super) fn ask_until(&self, node: &Node, arguments: &[&str], is_over: &AtomicBool) -> Result<Answer> {
+        self.run_kubeboot(node, arguments, QUERY_TIMEOUT, is_over)
     }
 
     /// Runs kubeboot against a machine as an act of the admin, who reads its output. The timeline and the ledger record it.
     pub(super) fn command(&self, node: &Node, arguments: &[&str], limit: Duration) -> Result<Answer> {
         let line = format!("kubeboot --node {} {}", node.name, arguments.join(" "));
         self.timeline.note(format!("$ {line}"));
-        let answer = self.run_kubeboot(node, arguments, limit)?;
+        let answer = self.run_kubeboot(node, arguments, limit, &AtomicBool::new(false))?;
         self.timeline.note(format!("{}: {line}\n{}", answer.describe_end(), take_last_lines(&answer.text(), 8)));
         lock(&self.ledger).commands.push((line, answer.clone()));
         Ok(answer)
     }
 
-    fn run_kubeboot(&self, node: &Node, arguments: &[&str], limit: Duration) -> Result<Answer> {
+    fn run_kubeboot(&self, node: &Node, arguments: &[&str], limit: Duration, is_over: &AtomicBool) -> Result<Answer> {
         let start = self.timeline.format_time();
-        let answer = run_bounded(self.client.build_command(node.index(), &self.key, arguments), limit)?;
+        let answer = run_until(self.client.build_command(node.index(), &self.key, arguments), limit, is_over)?;
         let line = format!("kubeboot --node {} {}", node.name, arguments.join(" "));
         let (now, end) = (self.timeline.format_time(), answer.describe_end());
         let mut log = File::options().create(true).append(true).open(self.env.folder.join("commands.log"))?;
@@ -81,11 +87,19 @@ impl Cluster<'_> {
 }
 
 /// Runs a program without input, and kills it at the limit.
-pub(super) fn run_bounded(mut command: Command, limit: Duration) -> Result<Answer> {
+pub(super) fn run_bounded(command: Command, limit: Duration) -> Result<Answer> {
+    run_until(command, limit, &AtomicBool::new(false))
+}
+
+/// Does the same as [`run_bounded`], and also kills the program when `is_over` is set.
+pub(super) fn run_until(mut command: Command, limit: Duration, is_over: &AtomicBool) -> Result<Answer> {
     let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let mut process = BackgroundProcess(command.spawn()?);
     let status = wait_until("a command to end", limit, Duration::from_millis(100), || {
+        if is_over.load(Ordering::Relaxed) {
+            return PollOutcome::Impossible(String::new());
+        }
         process.0.try_wait().ok().flatten().map_or_else(|| PollOutcome::Pending(String::new()), PollOutcome::Met)
     });
     drop(process);

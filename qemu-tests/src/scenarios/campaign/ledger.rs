@@ -1,5 +1,6 @@
 //! What events tell the checks: what they have left broken, and which losses the admin has agreed to.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use anyhow::Result;
@@ -26,6 +27,9 @@ pub(super) struct Ledger {
     pub(super) commands: Vec<(String, Answer)>,
     /// The machines whose disks an event has destroyed. Their volumes are lost through no fault of kubeboot.
     pub(super) destroyed_machines: Vec<String>,
+    /// What `status` has said about volumes without a folder, and how many commands there were when it first did. A
+    /// later command names such a volume too late.
+    pub(super) missing_folders: BTreeMap<String, usize>,
     /// Set when a story has taken etcd back in time, by a restore or a recovery. Writes that were acknowledged before
     /// this time must have stayed. The check of the history takes it.
     pub(super) restored_to: Option<SystemTime>,
