@@ -21,10 +21,14 @@ use crate::uml::write_cache;
 
 /// Runs scripts that are typed on the console, and answers on the report channel. Unlike a pod, it works without the API
 /// server, the network and `/var`. Only faults and checks use it: a fix must work without a login.
+///
+/// A child opens the console: it would become the controlling terminal of the main process, whose end would hang it up.
+/// Without `stty`, the scripts would be echoed into the middle of kubeboot's messages.
 const SHELL_UNIT: &str = "[Unit]\nDefaultDependencies=no\nConditionPathExists=!/etc/initrd-release\n\
-    [Service]\nRestart=always\nRestartSec=1\nOOMScoreAdjust=-1000\nExecStart=sh -c 'echo shell ready >/dev/ttyS1; \
+    StartLimitIntervalSec=0\n[Service]\nRestart=always\nRestartSec=1\nOOMScoreAdjust=-1000\n\
+    ExecStart=sh -c '{ stty -echo; echo shell ready >/dev/ttyS1; cat; } </dev/ttyS0 | \
     while read n s; do (o=$$(echo $$s | base64 -d | sh -e 2>&1); r=$$?; \
-    echo \"shell $$n $$r $$(echo \"$$o\" | base64 -w0) .\" >/dev/ttyS1) & done </dev/ttyS0'\n";
+    echo \"shell $$n $$r $$(echo \"$$o\" | base64 -w0) .\" >/dev/ttyS1) & done'\n";
 const SHELL_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,7 +155,8 @@ impl Node {
         Ok(())
     }
 
-    /// Runs a script of at most 2,900 bytes as root, with `sh -e`. Returns its output, which should be as short.
+    /// Runs a script of at most 2,900 bytes as root, with `sh -e`. Returns its output, which should be as short. A
+    /// frozen machine runs the script when it goes on, also after this has failed.
     pub(super) fn run_script(&self, script: &str) -> Result<String> {
         static SCRIPT_COUNT: AtomicU32 = AtomicU32::new(0);
         let number = SCRIPT_COUNT.fetch_add(1, Ordering::Relaxed);
