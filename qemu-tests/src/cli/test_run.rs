@@ -243,7 +243,7 @@ pub(super) struct TestRun {
 impl TestRun {
     pub(super) fn start() -> Result<Self> {
         check_prerequisites()?;
-        host::ensure_packages(&["curl", "fdisk", "iproute2", "systemd", "util-linux"])?;
+        host::ensure_packages(&["curl", "fdisk", "iproute2", "nftables", "systemd", "util-linux"])?;
         let cache = Cache::open()?;
         let folder = choose_disk_folder(cache.root()).join(std::process::id().to_string());
         let cleanup = CleanupProcess::start(&folder)?;

@@ -123,6 +123,14 @@ pub trait Machine: Send {
     /// The process can't be killed.
     fn cut_power(&mut self) -> Result<()>;
 
+    /// Stops the machine's processor, or lets it go on. Its clocks run on meanwhile.
+    ///
+    /// # Errors
+    /// The machine has stopped, or its backend can't do this.
+    fn set_frozen(&mut self, _is_frozen: bool) -> Result<()> {
+        anyhow::bail!("only a machine in user-mode Linux can be frozen")
+    }
+
     /// Gives the machine most of the host's processor that it shares with others, or its usual part again. Two boots
     /// can be compared only if neither waits for its neighbours.
     fn set_preferred(&self, _is_preferred: bool) {}

@@ -263,6 +263,12 @@ impl Machine for UmlMachine {
         Ok(())
     }
 
+    fn set_frozen(&mut self, is_frozen: bool) -> Result<()> {
+        ensure!(self.is_running()?, "{} has stopped", self.name);
+        let signal = if is_frozen { Signal::SIGSTOP } else { Signal::SIGCONT };
+        killpg(get_process_id(&self.process)?, signal).with_context(|| format!("can't send {signal} to {}", self.name))
+    }
+
     fn api_endpoint(&self) -> ApiEndpoint {
         self.api_endpoint.clone()
     }

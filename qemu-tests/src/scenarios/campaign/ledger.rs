@@ -15,8 +15,11 @@ pub(super) type Repair = Box<dyn Fn(&Cluster) -> Result<()> + Send + Sync>;
 pub(super) struct LastingFault {
     /// For the timeline: `the network drops UDP 8472 to cp-1`.
     pub(super) description: String,
-    /// A fix asks for the repair if it contains one of these texts.
+    /// A fix asks for the repair if it contains one of these texts. Without any, the fault should have ended by itself,
+    /// and the healing repairs it at once. A fault may also go without its repair, as in a reboot or a restore, so that
+    /// no fix asks for it. It is then repaired when the cluster has healed.
     pub(super) asked_by: Vec<String>,
+    /// It can be repeated, and must be if it fails: it may need a machine that is off, or the API.
     pub(super) repair: Repair,
 }
 

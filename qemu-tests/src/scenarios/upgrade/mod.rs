@@ -19,7 +19,7 @@ mod os_image;
 mod outside_programs;
 mod power_cuts;
 mod settings;
-mod surroundings;
+pub(super) mod surroundings;
 mod test_releases;
 mod unattended;
 pub(super) mod web_server;

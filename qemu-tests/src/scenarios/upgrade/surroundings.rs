@@ -9,8 +9,8 @@ use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 
 /// Leaves no free block on `/var`, not even for root.
-pub(super) const FILL_DISK: &str = "fallocate -l 100G /var/fill || cat /dev/zero >/var/fill2 || true";
-pub(super) const FREE_DISK: &str = "rm -f /var/fill /var/fill2";
+pub(in crate::scenarios) const FILL_DISK: &str = "fallocate -l 100G /var/fill || cat /dev/zero >/var/fill2 || true";
+pub(in crate::scenarios) const FREE_DISK: &str = "rm -f /var/fill /var/fill2";
 
 pub(super) fn check_faults(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;

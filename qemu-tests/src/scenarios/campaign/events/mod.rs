@@ -1,6 +1,18 @@
 //! The events of stories. Each has a file, and an entry in one of the two lists.
 
+mod bad_network;
+mod clock_step;
+mod deleted_node;
+mod fault;
+mod freeze;
+mod full_disk;
+mod kill;
+mod lost_machine;
+mod new_address;
+mod partition;
 mod power_cut;
+mod read_only_disk;
+mod webhook;
 
 use anyhow::Result;
 
@@ -24,7 +36,18 @@ pub(super) const ADMIN_EVENTS: &[Event] = &[
 
 /// What happens to them.
 pub(super) const FAULTS: &[Event] = &[
+    bad_network::EVENT,
+    clock_step::EVENT,
+    deleted_node::EVENT,
+    freeze::EVENT,
+    full_disk::EVENT,
+    kill::EVENT,
+    lost_machine::EVENT,
+    new_address::EVENT,
+    partition::EVENT,
     power_cut::EVENT,
+    read_only_disk::EVENT,
+    webhook::EVENT,
 ];
 
 /// Lets a fault last. Its length is a part of the story, so this waits for no condition.
