@@ -23,6 +23,7 @@ pub mod conformance;
 mod conformance_suite;
 pub mod disk;
 pub mod git;
+mod history_program;
 pub mod kubectl;
 pub mod lab;
 pub mod log_excerpt;

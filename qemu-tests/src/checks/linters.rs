@@ -13,6 +13,7 @@ use image_builder::{find_repository_root, host};
 
 use super::{CheckOptions, ONE_PASSED, cargo_command, upstream_schema};
 use crate::git;
+use crate::history_program::vet_history_program;
 use crate::released::RELEASED_COMMIT;
 use crate::summary::TestCounts;
 
@@ -84,7 +85,8 @@ pub(super) fn run_go_vet(options: CheckOptions) -> Result<TestCounts> {
     let is_changed = |folder: &str| changed.iter().any(|path| path.starts_with(folder) && path.ends_with(".go"));
     let passed = vet_go_code(|folder| options.is_long || is_changed(folder))?;
     upstream_schema::vet_generator()?;
-    Ok(TestCounts { passed: passed + 1, failed: 0 })
+    vet_history_program()?;
+    Ok(TestCounts { passed: passed + 2, failed: 0 })
 }
 
 pub(super) fn run_shellcheck(_: CheckOptions) -> Result<TestCounts> {

@@ -12,6 +12,7 @@ use image_builder::release::{ReleaseInputs, build_release};
 use image_builder::{command, find_repository_root, host};
 use tempfile::TempDir;
 
+use crate::history_program::test_history_program;
 use crate::summary::{RunSummary, TestCounts};
 use crate::timeout;
 use crate::transcript::take_last_lines;
@@ -271,7 +272,8 @@ fn test_mutation_tool() -> Result<TestCounts> {
 
 /// Runs the tests of the Go modules. Each group of modules that has tests counts as one test.
 fn run_go_unit_tests() -> Result<TestCounts> {
-    run_go_tests().map(|passed| TestCounts { passed, failed: 0 })
+    test_history_program()?;
+    run_go_tests().map(|passed| TestCounts { passed: passed + 1, failed: 0 })
 }
 
 /// Runs ignored tests of kubeboot. `selection` selects them on cargo's command line, and `variables` are environment
