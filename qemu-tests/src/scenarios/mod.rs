@@ -108,7 +108,10 @@ pub const GROUPS: &[ScenarioGroup] = &[
             "image/builder/src/os_upgrade",
         ],
     ),
-    group(campaign::SCENARIOS, &["qemu-tests/src/scenarios/campaign", "init/model/src/cluster_status"]),
+    group(
+        campaign::SCENARIOS,
+        &["qemu-tests/src/scenarios/campaign", "qemu-tests/history", "init/model/src/cluster_status"],
+    ),
     group(
         addresses::SCENARIOS,
         &[

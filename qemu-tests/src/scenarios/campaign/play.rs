@@ -12,7 +12,7 @@ use model::token::NodeRole;
 use super::cluster::Cluster;
 use super::lock;
 use super::node::Power;
-use super::promises::history::Clients;
+use super::promises::history::{Clients, publish_servers};
 use super::promises::workloads::Workloads;
 use super::promises::{guards, healing, status};
 use super::story::{Step, Story};
@@ -34,6 +34,9 @@ pub(super) fn play_stories(
         while !player.is_finished() {
             if let Err(error) = cluster.play_firmware() {
                 cluster.timeline.note(format!("a machine does not start: {error:#}"));
+            }
+            if let Err(error) = publish_servers(cluster) {
+                cluster.timeline.note(format!("the clients keep their old addresses: {error:#}"));
             }
             thread::sleep(Duration::from_millis(500));
         }
