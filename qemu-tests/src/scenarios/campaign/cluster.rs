@@ -117,6 +117,13 @@ impl<'a> Cluster<'a> {
         spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.join="));
         let known = self.list_nodes().into_iter().filter(|node| node.is_control_plane() && node.power() != Power::Lost);
         spec.kernel_parameters.extend(known.map(|node| format!("kubeboot.join={}", node.address())));
+        if lock(&self.ledger).has_outlived_tokens {
+            let role = if role == NodeRole::Worker { "--role=worker" } else { "--role=control-plane" };
+            let control_plane = self.choose_control_plane()?;
+            let token = self.ask(&control_plane, &["token", "create", role])?.require_success()?;
+            spec.credentials.retain(|(name, _)| name != "kubeboot.token");
+            spec.credentials.push(("kubeboot.token".into(), token.trim().into()));
+        }
         change(&mut spec);
         let node = Arc::new(Node::new(spec, role, SeededRandom::new(lock(&self.random).next_u64())));
         lock(&self.nodes).push(Arc::clone(&node));

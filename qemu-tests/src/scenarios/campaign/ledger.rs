@@ -28,6 +28,8 @@ pub(super) struct Ledger {
     pub(super) lasting_faults: Vec<LastingFault>,
     /// Each act of the admin, with its answer.
     pub(super) commands: Vec<(String, Answer)>,
+    /// Whether a clock has been so far ahead that the cluster may have deleted its first join tokens.
+    pub(super) has_outlived_tokens: bool,
     /// The machines whose disks an event has destroyed. Their volumes are lost through no fault of kubeboot.
     pub(super) destroyed_machines: Vec<String>,
     /// What `status` has said about volumes without a folder, and how many commands there were when it first did. A

@@ -6,6 +6,7 @@ use anyhow::{Result, bail, ensure};
 
 use super::fault::{build_fault, play_fault};
 use super::{Cluster, Event, Step};
+use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::node::{Node, Power};
 
 pub(super) const EVENT: Event = Event {
@@ -30,6 +31,7 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
         "year-back" | "stays" => "-365 days",
         variant => bail!("there is no step {variant}"),
     };
+    lock(&cluster.ledger).has_outlived_tokens |= step.variant == "year-ahead" && node.is_control_plane();
     let begun = node.run_script(&format!("date --set '{offset}'")).map(drop);
     // Messages ask to set, to correct or to compare it.
     let asked_by = (step.variant == "stays").then_some("clock");
