@@ -7,6 +7,7 @@ use anyhow::Result;
 
 use super::cluster::Cluster;
 use super::commands::Answer;
+use super::promises::guards::GuardRecords;
 
 /// Something that a person can do without a login, such as opening a port of the network.
 pub(super) type Repair = Box<dyn Fn(&Cluster) -> Result<()> + Send + Sync>;
@@ -40,9 +41,18 @@ pub(super) struct Ledger {
     pub(super) restored_to: Option<SystemTime>,
     /// The admin's last good text of the cluster's settings. A new cluster has an empty one.
     pub(super) good_settings: String,
+    /// How many releases and revisions the admin has made.
+    pub(super) change_count: u32,
+    pub(super) guards: GuardRecords,
 }
 
 impl Ledger {
+    /// Returns the number of a new release or revision. The numbers rise, from above the factory release's build.
+    pub(super) fn number_change(&mut self) -> u32 {
+        self.change_count += 1;
+        self.change_count + 1
+    }
+
     /// Notes that what was written after this time may be lost.
     pub(super) fn allow_loss_since(&mut self, time: SystemTime) {
         self.restored_to = Some(self.restored_to.map_or(time, |earlier| earlier.min(time)));

@@ -1,5 +1,6 @@
 //! The fault campaign: a seed draws stories of admins' acts and faults, and the same promises are checked after each.
 
+mod admin;
 mod cluster;
 mod commands;
 mod events;

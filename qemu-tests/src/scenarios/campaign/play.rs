@@ -20,7 +20,7 @@ use super::timeline::{Promise, Tally};
 use crate::scenario::{READY_TIMEOUT, TestEnvironment};
 
 /// The machines with which each story begins, at least.
-const ROLES: [(NodeRole, usize); 2] = [(NodeRole::ControlPlane, 3), (NodeRole::Worker, 1)];
+pub(super) const ROLES: [(NodeRole, usize); 2] = [(NodeRole::ControlPlane, 3), (NodeRole::Worker, 1)];
 
 /// Plays stories on a new cluster, until they end or the cluster does not heal.
 pub(super) fn play_stories(
@@ -89,6 +89,7 @@ fn play_story(cluster: &Cluster, story: &Story, workloads: &mut Workloads) -> Re
     healed?;
     workloads.check(cluster)?;
     guards::check(cluster)?;
+    cluster.tidy_settings();
     cluster.timeline.note(format!("story {number} is checked"));
     Ok(())
 }

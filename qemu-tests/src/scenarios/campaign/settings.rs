@@ -4,10 +4,12 @@ use std::io::Write;
 
 use anyhow::Result;
 
+use super::admin::{TRIES, insist};
 use super::cluster::Cluster;
 use super::commands::{Answer, QUERY_TIMEOUT};
 use super::lock;
 use super::node::Node;
+use crate::scenarios::upgrade::CRASHING_KUBELET;
 
 /// Shortens trials. Their timeout stays the default, because the promises are about that.
 pub(super) const SHORT_HOLD: &str = "--hold=5";
@@ -25,5 +27,39 @@ impl Cluster<'_> {
     pub(super) fn apply_good_settings(&self, node: &Node) -> Result<Answer> {
         let text = lock(&self.ledger).good_settings.clone();
         self.apply_settings(node, &text)
+    }
+
+    /// Ends what a story has left in the settings, so that the next one begins with a good text and every add-on.
+    pub(super) fn tidy_settings(&self) {
+        let get = || self.ask(&*self.choose_control_plane()?, &["settings", "get"])?.require_success();
+        let text = get().unwrap_or_default();
+        let is_bad = text.contains(CRASHING_KUBELET);
+        if !is_bad && !lacks_addon(&text) {
+            return;
+        }
+        if let Ok(Some(_)) = insist(TRIES, || self.apply_good_settings(&*self.choose_control_plane()?)) {
+            self.follow_rollout("settings");
+        } else if is_bad {
+            lock(&self.ledger).guards.bad_attempts += 1;
+        }
+    }
+}
+
+/// Whether `addon disable` has left its mark in a text.
+fn lacks_addon(text: &str) -> bool {
+    let lacks = |line: &str| line.starts_with("addons") && !(line.contains("metrics") && line.contains("storage"));
+    text.lines().any(|line| lacks(line) || line.ends_with("pool = []"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disabled_addon_is_seen_in_the_text() {
+        assert!(!lacks_addon("kubelet.config.maxPods = 112\n"));
+        assert!(!lacks_addon("addons = [\"storage\", \"metrics\"]\naddresses.pool = [\"10.77.0.240\"]\n"));
+        assert!(lacks_addon("addons = [\"coredns\", \"storage\"]\n"));
+        assert!(lacks_addon("addresses.pool = []\n"));
     }
 }

@@ -17,7 +17,8 @@ const fn fault(program: &'static str, script: &'static str, verdict: &'static st
 
 const UNKNOWN_FLAG: &str = r#"exec $REAL --no-such-flag "$@""#;
 const HANG: &str = "exec $BUSYBOX sleep 86400";
-pub(super) const KUBELET_REFUSES_FLAG: Fault = fault("bin/kubelet", UNKNOWN_FLAG, "kubelet keeps failing");
+pub(in crate::scenarios) const KUBELET_REFUSES_FLAG: Fault =
+    fault("bin/kubelet", UNKNOWN_FLAG, "kubelet keeps failing");
 pub(super) const ETCD_REFUSES_DATA: Fault =
     fault("bin/etcd", r#"exec $REAL "$@" --data-dir=/pause"#, "etcd keeps failing");
 

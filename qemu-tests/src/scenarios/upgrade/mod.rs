@@ -28,7 +28,10 @@ mod years;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+pub(super) use broken_releases::KUBELET_REFUSES_FLAG;
 pub(crate) use good_releases::measure_boot_and_swap;
+pub(super) use settings::CRASHING_KUBELET;
+pub(super) use test_releases::{build_release, describe_build};
 
 use crate::released::{BETA_COMMIT, RELEASED_COMMIT};
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment};

@@ -12,7 +12,7 @@ use crate::scenario::TestEnvironment;
 
 /// A fault of a release.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fault {
+pub(in crate::scenarios) struct Fault {
     /// The path of the program in the release.
     pub(super) program: &'static str,
     /// The shell script in its place. `$REAL` is the program itself, and `$BUSYBOX` has the usual tools.
@@ -22,12 +22,16 @@ pub(super) struct Fault {
 }
 
 /// Returns the inputs of a release with this build number. It does not expire while this test exists.
-pub(super) fn describe_build(build: u32) -> ReleaseInputs {
+pub(in crate::scenarios) fn describe_build(build: u32) -> ReleaseInputs {
     ReleaseInputs { build, expires: "2100-01-01T00:00:00Z".parse().ok(), ..ReleaseInputs::default() }
 }
 
 /// Builds a release, and returns its file. The next release replaces it, because the folder is in memory.
-pub(super) fn build_release(env: &TestEnvironment, inputs: &ReleaseInputs, fault: Option<Fault>) -> Result<String> {
+pub(in crate::scenarios) fn build_release(
+    env: &TestEnvironment,
+    inputs: &ReleaseInputs,
+    fault: Option<Fault>,
+) -> Result<String> {
     build_release_with_keys(env, inputs, fault, &SigningKeyStore::open(&Cache::open()?)?)
 }
 

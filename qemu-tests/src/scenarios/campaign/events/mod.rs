@@ -1,17 +1,27 @@
 //! The events of stories. Each has a file, and an entry in one of the two lists.
 
+mod addon;
+mod backup;
 mod bad_network;
 mod clock_step;
 mod deleted_node;
 mod fault;
+mod fence;
 mod freeze;
 mod full_disk;
+mod join;
 mod kill;
 mod lost_machine;
 mod new_address;
 mod partition;
 mod power_cut;
 mod read_only_disk;
+mod reboot;
+mod removal;
+mod restore;
+mod revision;
+mod rollback;
+mod upgrade;
 mod webhook;
 
 use anyhow::Result;
@@ -32,6 +42,16 @@ pub(super) struct Event {
 
 /// What admins do.
 pub(super) const ADMIN_EVENTS: &[Event] = &[
+    addon::EVENT,
+    backup::EVENT,
+    fence::EVENT,
+    join::EVENT,
+    reboot::EVENT,
+    removal::EVENT,
+    restore::EVENT,
+    revision::EVENT,
+    rollback::EVENT,
+    upgrade::EVENT,
 ];
 
 /// What happens to them.

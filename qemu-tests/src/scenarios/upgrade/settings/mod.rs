@@ -29,7 +29,7 @@ use crate::wait::{PollOutcome, await_condition};
 /// The flags with which `settings apply` follows quick trials to their end.
 pub(super) const WAIT: [&str; 3] = ["--wait", QUICK_TRIAL[0], QUICK_TRIAL[1]];
 /// The validator knows no ranges of numbers, but the kubelet exits because this one is above 1000.
-pub(super) const CRASHING_KUBELET: &str = "kubelet.config.oomScoreAdj = 5000";
+pub(in crate::scenarios) const CRASHING_KUBELET: &str = "kubelet.config.oomScoreAdj = 5000";
 
 // The steps of a trial on the report channel.
 const TRIAL_BEGINS: &str = "settings: the trial begins";
