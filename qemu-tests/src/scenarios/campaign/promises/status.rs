@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use model::cluster_status::{Cause, ClusterFinding, ClusterStatus};
+use model::console_text::{ColorMode, ErrorReport};
 use model::health::NOT_CHECKED;
 use serde_json::Value;
 
@@ -76,9 +77,15 @@ fn record_missing_folders(cluster: &Cluster, findings: &[ClusterFinding]) {
     }
 }
 
+/// Returns the error of a command as its text output would show it.
 fn describe_silence(answer: &Answer) -> String {
-    let text = answer.text();
+    let output = serde_json::from_str::<Value>(&answer.stdout).unwrap_or_default();
+    let text = render_error(&output["error"]).unwrap_or_else(|| answer.text());
     if text.trim().is_empty() { "it does not answer".to_owned() } else { text.trim().to_owned() }
+}
+
+fn render_error(error: &Value) -> Option<String> {
+    Some(serde_json::from_value::<ErrorReport>(error.clone()).ok()?.render(ColorMode::Plain))
 }
 
 /// Released machines have no `--cluster`, so their admin asks each of them.
@@ -100,11 +107,12 @@ fn combine_machines(cluster: &Cluster, asked: Arc<Node>, is_over: &AtomicBool) -
 /// Turns the answer to one machine's `status` into findings.
 fn judge_machine(name: &str, answer: &Answer) -> Vec<ClusterFinding> {
     let build = |cause: Cause, text: String| {
-        let (observed, fix) = text.split_once("Fix: ").unwrap_or((text.as_str(), ""));
-        let finding = ClusterFinding::new(cause, observed.trim_end_matches(['.', ' ', '\n']), fix);
+        let (observed, fix) = text.split_once("Fix:").unwrap_or((text.as_str(), ""));
+        let finding = ClusterFinding::new(cause, observed.trim_end_matches(['.', ' ', '\n']), fix.trim());
         ClusterFinding { node: Some(name.to_owned()), ..finding }
     };
-    let Ok(status) = serde_json::from_str::<Value>(&answer.stdout) else {
+    let status = serde_json::from_str::<Value>(&answer.stdout).unwrap_or_default();
+    let Some(state) = status["state"].as_str() else {
         return vec![build(Cause::Machine, format!("{name}: {}", describe_silence(answer)))];
     };
     let read = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -116,11 +124,9 @@ fn judge_machine(name: &str, answer: &Answer) -> Vec<ClusterFinding> {
             findings.push(ClusterFinding { check: Some(check.into()), ..finding });
         }
     }
-    if findings.is_empty() && (!answer.is_success() || status["state"] != "node") {
-        // An error of the command has the same keys as that of a boot.
-        let error = status.get("last-error").unwrap_or(&status);
-        let finding = build(Cause::Machine, format!("{name} does not pass: {} {error}", read(&status["state"])));
-        findings.push(ClusterFinding { fix: read(&error["fix"]), ..finding });
+    if state != "node" || (findings.is_empty() && !answer.is_success()) {
+        let error = render_error(&status["last-error"]).unwrap_or_default();
+        findings.push(build(Cause::Machine, format!("{name} does not pass in the state {state}. {error}")));
     }
     findings
 }
@@ -234,7 +240,9 @@ mod tests {
     fn released_machine_passes_only_as_a_node_that_answers() {
         assert!(judge(0, &json!({"state": "node", "checks": []})).is_empty());
         assert_eq!(judge(1, &json!({"state": "node", "checks": []})).len(), 1);
-        assert_eq!(judge(1, &json!({"state": "not-set-up", "last-error": {"fix": "wait"}}))[0].fix, "wait");
+        let error = json!({"what": "It can't join", "why": [], "state": "", "fix": ["wait"]});
+        assert_eq!(judge(1, &json!({"state": "not-set-up", "last-error": error}))[0].fix, "wait");
+        assert_eq!(judge(1, &json!({"error": error}))[0].fix, "wait");
         let silence = Answer { code: None, stdout: String::new(), stderr: String::new() };
         assert_eq!(judge_machine("cp-1", &silence)[0].observed, "cp-1: it does not answer");
     }
