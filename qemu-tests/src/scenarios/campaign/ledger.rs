@@ -24,6 +24,14 @@ pub(super) struct LastingFault {
     pub(super) repair: Repair,
 }
 
+/// The end of the last healing.
+pub(super) struct WholeCluster {
+    pub(super) time: SystemTime,
+    pub(super) machines: Vec<String>,
+    /// How many commands the ledger had.
+    pub(super) command_count: usize,
+}
+
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) lasting_faults: Vec<LastingFault>,
@@ -39,6 +47,7 @@ pub(super) struct Ledger {
     /// Set when a story has taken etcd back in time, by a restore or a recovery. Writes that were acknowledged before
     /// this time must have stayed. The check of the history takes it.
     pub(super) restored_to: Option<SystemTime>,
+    pub(super) last_whole: Option<WholeCluster>,
     /// The admin's last good text of the cluster's settings. A new cluster has an empty one.
     pub(super) good_settings: String,
     /// How many releases and revisions the admin has made.
@@ -51,6 +60,11 @@ impl Ledger {
     pub(super) fn number_change(&mut self) -> u32 {
         self.change_count += 1;
         self.change_count + 1
+    }
+
+    /// Returns the commands since the cluster was last whole.
+    pub(super) fn list_new_commands(&self) -> &[(String, Answer)] {
+        &self.commands[self.last_whole.as_ref().map_or(0, |whole| whole.command_count)..]
     }
 
     /// Notes that what was written after this time may be lost.
