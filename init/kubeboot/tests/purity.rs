@@ -35,6 +35,7 @@ const EXCEPTIONS: &[&str] = &[
     "init/kubeboot/src/upgrade/mod.rs",
     "init/kubeboot/src/watchdog/mod.rs",
     "init/kubeboot/tests/balancer.rs",
+    "init/kubeboot/tests/cluster_stories.rs",
     "init/kubeboot/tests/documents.rs",
     "init/kubeboot/tests/firewall.rs",
     "init/kubeboot/tests/fuzz_seeds.rs",
