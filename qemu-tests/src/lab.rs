@@ -48,7 +48,12 @@ impl Lab {
     ///
     /// # Errors
     /// The folder or the admin key can't be created.
-    pub fn new(release: TestRelease, test_image: &TestImage, backends: Vec<Box<dyn Backend>>, folder: PathBuf) -> Result<Self> {
+    pub fn new(
+        release: TestRelease,
+        test_image: &TestImage,
+        backends: Vec<Box<dyn Backend>>,
+        folder: PathBuf,
+    ) -> Result<Self> {
         std::fs::create_dir_all(&folder).with_context(|| format!("can't create {}", folder.display()))?;
         let kubectl = folder.join("kubectl");
         symlink(&test_image.kube_binary, &kubectl).with_context(|| format!("can't create {}", kubectl.display()))?;

@@ -238,7 +238,8 @@ impl CliOptions {
 
     /// Only campaigns and tests that are named get the quick build. `--conformance` takes names too, but of upstream's tests.
     fn profile(&self) -> BuildProfile {
-        let is_quick = (self.campaign || !self.only.is_empty()) && !self.shipped && !self.long && self.conformance.is_none();
+        let is_quick =
+            (self.campaign || !self.only.is_empty()) && !self.shipped && !self.long && self.conformance.is_none();
         if is_quick { BuildProfile::Quick } else { BuildProfile::Shipped }
     }
 

@@ -108,7 +108,8 @@ fn check_unreachable_control_plane(env: &mut TestEnvironment, tokens: &ClusterTo
 /// Returns the case of a token that the cluster does not accept. The messages are the same for unknown and for
 /// revoked tokens.
 fn build_token_case(description: &'static str, spec: MachineSpec) -> RejectionCase {
-    let texts = ["no control plane here accepts this token", "make a new one with: kubeboot token create"];
+    let texts =
+        ["no control plane here accepts this token", "make a new one with: kubeboot --node CONTROL-PLANE token create"];
     RejectionCase {
         description,
         spec,
@@ -157,7 +158,7 @@ fn build_cases(
             spec: further,
             console_texts: to_texts(&[
                 "the time in which control planes join with the founder's token is over",
-                "kubeboot token create --role control-plane",
+                "kubeboot --node CONTROL-PLANE token create --role control-plane",
             ]),
             log_text: "as many control planes as were expected have joined",
         },

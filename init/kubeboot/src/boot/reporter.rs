@@ -33,10 +33,11 @@ pub fn build_state_error(reason: &StateError) -> CommandError {
     error
 }
 
-/// If a fix names `kubeboot reset`, adds the kernel parameter that does the same where nobody can log in.
+/// If a fix names a reset of this machine, adds the kernel parameter that does the same where no admin reaches it.
 fn add_reset_parameter(root: &SystemRoot, report: &ErrorReport) -> ErrorReport {
     let mut report = report.clone();
-    if report.fix.iter().chain(&report.reasons).any(|line| line.contains("kubeboot reset")) {
+    let commands = ["kubeboot reset", "kubeboot --node ADDRESS reset --keep-volumes --reboot"];
+    if report.fix.iter().chain(&report.reasons).any(|line| commands.iter().any(|command| line.contains(*command))) {
         let describe = |id: String| reset::describe_reset_parameter(&id, can_keep_volumes(root));
         report.fix.extend(crate::boot::reset::read_reset_id(root).map(describe));
     }

@@ -133,7 +133,7 @@ fn remove_admin(key: &str, allow_last: bool, target: &Target, output: OutputForm
 fn list_admins(target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let rows: Vec<AdminListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::AdminList {})?;
     if rows.is_empty() {
-        let text = "There are no admins. To add one: kubeboot admin add, on a control plane\n";
+        let text = "There are no admins. To add one: kubeboot admin add KEY, on a control plane\n";
         return print_text_or_json(output, &rows, text);
     }
     let cells = rows

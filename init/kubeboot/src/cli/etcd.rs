@@ -30,7 +30,7 @@ const AFTER_REJOIN: &str = "The machine reboots, and rejoins etcd. It keeps its 
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 etcd snapshot\n\n\
-    Snapshots stay on the control plane. To survive the loss of its disk: kubeboot backup")]
+    Snapshots stay on the control plane. To survive the loss of its disk: kubeboot backup -o FILE")]
 pub struct Args {
     #[command(subcommand)]
     command: EtcdCommand,

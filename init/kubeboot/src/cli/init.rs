@@ -120,8 +120,8 @@ pub fn save_typed_settings(
         ManualSettingsError::InvalidSettings(problems) => build_settings_error(&problems),
         ManualSettingsError::AlreadySetUp => {
             let reason = "its settings have been pinned since it became a node".to_owned();
-            let fix = "to change a setting: kubeboot settings apply. To take the machine out of its cluster, with its \
-                       keys and etcd's data deleted: kubeboot --node ADDRESS reset --keep-volumes";
+            let fix = "to change a setting: kubeboot settings apply FILE. To take the machine out of its cluster, with \
+                       its keys and etcd's data deleted: kubeboot --node ADDRESS reset --keep-volumes";
             build_input_error("This machine is already set up", reason, fix)
         }
         ManualSettingsError::Write(error) => {

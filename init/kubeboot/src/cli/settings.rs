@@ -2,7 +2,6 @@
 
 use std::io;
 
-use model::cluster_upgrade::NodeFailure;
 use model::cluster_upgrade::settings::diff::SettingsDiff;
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::console_text::replace_control_characters;
@@ -163,13 +162,7 @@ pub(super) fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) 
     let (reason, fix) = match (&view.failure, &view.waits_for) {
         (None, None) => return print_result(output, view, &view.render()),
         (None, Some(reason)) => (reason.clone(), "see: kubeboot settings status".to_owned()),
-        (Some(NodeFailure { node, reason }), _) => (
-            format!("{node}: {reason}"),
-            format!(
-                "apply a corrected text, go back with kubeboot settings rollback, try again with kubeboot upgrade \
-                 resume, or go on without the node: kubeboot upgrade override {node} --reason TEXT"
-            ),
-        ),
+        (Some(failure), _) => (format!("{}: {}", failure.node, failure.reason), failure.advise_on_settings()),
     };
     print_progress(output, &view.render());
     let error = CommandError::new(Exit::Failure, "The rollout of the settings has stopped", reason, &fix);

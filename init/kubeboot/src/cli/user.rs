@@ -127,7 +127,7 @@ fn create_user(args: &CreateArgs, target: &Target) -> Result<(), CommandError> {
 fn list_users(target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let rows: Vec<UserListEntry> = target.connect(RequestScope::Cluster)?.call(&AdminRequest::UserList {})?;
     if rows.is_empty() {
-        return print_text_or_json(output, &rows, "There are no users. To create one: kubeboot user create\n");
+        return print_text_or_json(output, &rows, "There are no users. To create one: kubeboot user create NAME\n");
     }
     let cells = rows.iter().map(|row| {
         let role = match (&row.namespace, row.revoked) {

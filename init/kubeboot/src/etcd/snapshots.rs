@@ -86,7 +86,7 @@ impl WorkFolder {
         if needed > spare {
             let (needed, spare) = (format_size(needed), format_size(spare));
             return Err(HostError::unexpected(format!("a snapshot needs {needed}, and /var can spare {spare}"))
-                .advise("kubeboot etcd delete makes room, and kubeboot backup needs none"));
+                .advise("kubeboot etcd delete SNAPSHOT makes room, and kubeboot backup -o FILE needs none"));
         }
         let (mut stream, path) = (SnapshotStream::open(root, node, TOOL_TIMEOUT)?, self.path.join("snapshot"));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;

@@ -36,7 +36,7 @@ pub fn prepare_disk(root: &SystemRoot, disk: Option<&str>) -> Option<String> {
     let error = mount_disk(root, disk).err()?;
     let problem = format!(
         "storage.disk {disk} is not used: {error}. This node makes no volume. Fix: attach an empty disk, or name \
-         another with kubeboot settings apply, and restart the machine"
+         another with kubeboot settings apply FILE, and restart the machine"
     );
     let _ = files::write_volatile(&root.path(PROBLEM_FILE), problem.as_bytes(), 0o644);
     Some(problem)
@@ -57,7 +57,7 @@ pub fn prepare_container_disk(root: &SystemRoot, disk: &str) -> Option<String> {
     let error = mount_container_disk(root, disk).err()?;
     Some(format!(
         "storage.container-disk {disk} is not used: {error}. Images and containers are on /var. Fix: attach an empty \
-         disk, or name another with kubeboot settings apply, and restart the machine"
+         disk, or name another with kubeboot settings apply FILE, and restart the machine"
     ))
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use clap::error::ErrorKind;
 use clap::{Arg, Command};
 
 use crate::{list_files, locate_document, make_anchor, read_document};
@@ -94,6 +95,44 @@ fn no_page_asks_for_a_program_that_needs_a_login() {
         let text = fs::read_to_string(page).expect("a document");
         for program in ["journalctl ", "systemctl status", "networkctl ", "crictl "] {
             assert!(!text.contains(program), "{} names {program}", page.display());
+        }
+    }
+}
+
+/// Returns the commands, such as `node remove`, that the command line rejects without an argument.
+fn list_commands_with_required_arguments() -> Vec<String> {
+    let (root, mut paths) = (kubeboot::cli::build_command(), Vec::new());
+    for command in list_subcommands(&root) {
+        let name = command.get_name();
+        paths.push(name.to_owned());
+        paths.extend(list_subcommands(command).iter().map(|it| format!("{name} {}", it.get_name())));
+    }
+    paths.retain(|path| {
+        let result = root.clone().try_get_matches_from(["kubeboot"].into_iter().chain(path.split(' ')));
+        result.is_err_and(|error| error.kind() == ErrorKind::MissingRequiredArgument)
+    });
+    paths
+}
+
+#[test]
+fn no_printed_command_ends_before_its_required_argument() {
+    let commands = list_commands_with_required_arguments();
+    assert!(commands.iter().any(|it| it == "upgrade override"), "{commands:?}");
+    let folders = ["kubeboot", "model", "protocol"].map(|it| locate_document(&format!("../init/{it}/src")));
+    for file in folders.iter().flat_map(|folder| list_files(folder)) {
+        // The admission policy only names the command that has removed a machine.
+        if file.extension().is_none_or(|it| it != "rs") || file.ends_with("addons/removed_nodes.rs") {
+            continue;
+        }
+        let text = fs::read_to_string(&file).expect("a source file");
+        let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let lines: Vec<&str> = text.lines().map(str::trim_start).filter(|line| !line.starts_with("//")).collect();
+        let code = lines.join("\n").replace("\\\n", "");
+        for rest in ["kubeboot ", "kubeboot --node ADDRESS "].iter().flat_map(|start| code.split(*start).skip(1)) {
+            for command in &commands {
+                let after = rest.strip_prefix(command.as_str()).unwrap_or_default();
+                assert!(!after.starts_with(['"', '\\', ')', ',', '.', ';']), "{}: {command}", file.display());
+            }
         }
     }
 }

@@ -132,6 +132,38 @@ fn failing_check_is_named_with_its_own_fix() {
 }
 
 #[test]
+fn fix_of_a_check_reaches_its_node_also_after_a_long_text() {
+    let text = format!("{}. Fix: kubeboot logs kubelet, or kubeboot node reboot a-worker", "é".repeat(2000));
+    let checks = build_checks("now", &[("kubelet", text.as_str())]);
+    assert_eq!(checks.failing[0].observed.chars().count(), 600, "an older control plane reads no more");
+    let status = judge_worker(Some("0.2.0"), &checks);
+    assert_eq!(status.findings[0].fix, "kubeboot --node 192.0.2.4 logs kubelet, or kubeboot node reboot a-worker");
+}
+
+#[test]
+fn machine_is_asked_where_its_agent_answers() {
+    let mut cluster = observe_healthy_cluster();
+    cluster.etcd = Some(EtcdReport::sample(&[Healthy, Healthy, Unreachable]));
+    cluster.nodes.as_mut().unwrap()[WORKER].row.state = NodeState::NotReady;
+    (cluster.mesh[2].address, cluster.mesh[WORKER].address) = (Some(build_address(20)), Some(build_address(30)));
+    assert_says(&cluster.judge(0), &["--node 192.0.2.21 status", "--node 192.0.2.31 status"]);
+    cluster.mesh[WORKER].agent_answers = Some(false);
+    assert_says(&cluster.judge(0), &["--node 192.0.2.4 status. If it has a new address"]);
+}
+
+#[test]
+fn interrupted_removal_is_finished_with_or_without_the_node() {
+    let mut cluster = observe_healthy_cluster();
+    cluster.revoked.insert(NAMES[WORKER].to_owned());
+    let with_node = cluster.judge(0);
+    cluster.nodes.as_mut().unwrap().remove(WORKER);
+    for status in [with_node, cluster.judge(0)] {
+        assert_says(&status, &["the removal of a-worker"]);
+        assert!(status.findings.iter().all(|it| it.fix == "finish its removal: kubeboot node remove a-worker"));
+    }
+}
+
+#[test]
 fn outdated_checks_never_count_as_passed() {
     let rolled_back = judge_worker(None, &build_checks("now", &[]));
     let row = &rolled_back.nodes[WORKER];

@@ -29,6 +29,8 @@ pub struct ClusterObservation {
     pub nodes: Option<Vec<ObservedNode>>,
     /// The machines that the cluster has admitted.
     pub records: Vec<NodeRecord>,
+    /// The names of those among them whose keys a removal has revoked.
+    pub revoked: BTreeSet<String>,
     /// The volumes of each fleet's worker that is not Ready.
     pub fleet_volumes: BTreeMap<String, Vec<String>>,
     /// A problem and its fix for each token in use that ends soon.
@@ -106,6 +108,7 @@ impl ClusterObservation {
         findings.extend(rows.values().filter(|row| !named.contains(&row.name)).filter_map(judge_machine));
         findings
             .extend(self.nodes.iter().flatten().filter(|node| node.is_fenced).map(|node| judge_fence(&node.row.name)));
+        self.judge_removals(&mut findings);
         findings.extend(self.write_failure.iter().map(WriteFailure::to_finding));
         findings.extend(self.judge_addresses());
         let mismatches = self.volumes.find_mismatches(now);
@@ -121,6 +124,18 @@ impl ClusterObservation {
         let mut nodes: Vec<MachineRow> = rows.into_values().collect();
         nodes.sort_by_key(|row| !row.is_control_plane);
         ClusterStatus { nodes, findings, warnings }
+    }
+
+    /// A machine with a revoked key can't return, so only the end of its removal mends what was found about it.
+    fn judge_removals(&self, findings: &mut Vec<ClusterFinding>) {
+        for name in &self.revoked {
+            let fix = format!("finish its removal: kubeboot node remove {name}");
+            for finding in findings.iter_mut().filter(|finding| finding.node.as_ref() == Some(name)) {
+                finding.fix.clone_from(&fix);
+            }
+            let observed = format!("the removal of {name} has revoked its key, and has not ended");
+            findings.push(ClusterFinding::new(Cause::Machine, observed, fix).on_node(name));
+        }
     }
 
     /// Names the Ready workers that an admin may believe to be fenced automatically, although they would not be.
@@ -168,10 +183,16 @@ impl ClusterObservation {
             let row = rows.entry(name.clone()).or_insert_with(|| build_row(&name, member.address, true));
             (row.etcd, row.is_control_plane) = (Some(member.health), true);
         }
+        let answering = self.mesh.iter().filter(|member| member.agent_answers == Some(true));
+        let answering: BTreeSet<_> = answering.map(|member| (&member.name, member.address)).collect();
         // A machine that was reset is a new member with its old name.
         for member in &self.mesh {
             if let Some(row) = rows.get_mut(&member.name) {
                 row.agent_answers = row.agent_answers.max(member.agent_answers);
+                // After a boot with a new address, the mesh may know that before the Node and etcd do.
+                if member.agent_answers == Some(true) && !answering.contains(&(&member.name, row.address)) {
+                    row.address = member.address.or(row.address);
+                }
             }
         }
         rows
@@ -188,7 +209,9 @@ impl ClusterObservation {
         let healthy = members().filter(|member| member.voter && member.health == MemberHealth::Healthy).count();
         let risk = if healthy <= voters / 2 + 1 { ", so the next loss ends the quorum" } else { "" };
         let judge_member = |member: &MemberReport| {
-            let (name, health, address) = (name_member(member, rows), member.health.describe(), member.address);
+            let (name, health) = (name_member(member, rows), member.health.describe());
+            let answering = rows.get(&name).filter(|row| row.agent_answers == Some(true));
+            let address = answering.and_then(|row| row.address).unwrap_or(member.address);
             let observed = format!("etcd's member {name}: {health}. {healthy} of {voters} voters work{risk}");
             ClusterFinding::new(Cause::EtcdMember, observed, advise_on_machine(&name, Some(address))).on_node(&name)
         };
@@ -234,9 +257,20 @@ fn format_node_command(address: Option<IpAddr>, command: &str) -> String {
     format!("kubeboot --node {} {command}", address.map_or_else(|| "ADDRESS".to_owned(), |it| it.to_string()))
 }
 
+/// A node's own fix has no `--node`. Here its commands about one machine would reach the control plane that was asked.
+fn direct_fix(fix: &str, address: Option<IpAddr>) -> String {
+    ["logs", "etcd", "inspect", "reset"].into_iter().fold(fix.to_owned(), |fix, command| {
+        fix.replace(&format!("kubeboot {command}"), &format_node_command(address, command))
+    })
+}
+
+/// A machine that gets a new address while it runs can't tell the cluster.
 fn advise_on_machine(name: &str, address: Option<IpAddr>) -> String {
     let status = format_node_command(address, "status");
-    format!("switch it on, or see why: {status}. If it is lost: kubeboot node remove {name}")
+    format!(
+        "switch it on, or see why: {status}. If it has a new address, ask it there. If it is lost: kubeboot node \
+         remove {name}"
+    )
 }
 
 fn judge_machine(row: &MachineRow) -> Option<ClusterFinding> {
@@ -261,7 +295,11 @@ fn judge_checks(row: &MachineRow, checks: Option<&[FailingCheck]>, owes_checks: 
     let judge = |FailingCheck { check, observed }: &FailingCheck| {
         let fix = format!("see all its checks: {}", status());
         let (observed, fix) = split_fix(observed, &fix);
-        let finding = ClusterFinding::new(Cause::Check, format!("{check} fails on {name}: {observed}"), fix);
+        let finding = ClusterFinding::new(
+            Cause::Check,
+            format!("{check} fails on {name}: {observed}"),
+            direct_fix(fix, row.address),
+        );
         ClusterFinding { check: Some(check.clone()), ..finding.on_node(name) }
     };
     match checks {
@@ -278,14 +316,16 @@ fn judge_checks(row: &MachineRow, checks: Option<&[FailingCheck]>, owes_checks: 
 }
 
 fn judge_rollouts(state: &UpgradeState) -> Vec<ClusterFinding> {
+    let of_upgrade = state.rollout.as_ref().and_then(|rollout| rollout.failure.as_ref());
+    let of_settings = state.settings.as_ref().and_then(|rollout| rollout.failure.as_ref());
     let failures = [
-        ("upgrade", state.rollout.as_ref().and_then(|rollout| rollout.failure.as_ref())),
-        ("settings", state.settings.as_ref().and_then(|rollout| rollout.failure.as_ref())),
+        ("upgrade", of_upgrade, state.advise_on_stopped_upgrade()),
+        ("settings", of_settings, of_settings.map(NodeFailure::advise_on_settings)),
     ];
-    let stopped = failures.into_iter().filter_map(|(subject, failure)| {
+    let stopped = failures.into_iter().filter_map(|(subject, failure, fix)| {
         let NodeFailure { node, reason } = failure?;
         let observed = format!("the rollout of the {subject} has stopped at {node}: {reason}");
-        Some(ClusterFinding::new(Cause::Rollout, observed, format!("see: kubeboot {subject} status")).on_node(node))
+        Some(ClusterFinding::new(Cause::Rollout, observed, fix?).on_node(node))
     });
     let refused = state.settings_problem.iter().map(|problem| {
         let observed = format!("the text of the cluster's settings is refused: {}", problem.reason);

@@ -9,6 +9,7 @@ use crate::cluster_upgrade::config::{BUDGET_TIMEOUT_KEY, CONFIG_KEYS, ConfigErro
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep};
 use crate::cluster_upgrade::report::ClusterNode;
+use crate::cluster_upgrade::view::format_override_command;
 use crate::cluster_upgrade::{MAX_EVENTS, Rollout, RolloutPhase, UpgradeLease, UpgradeState};
 use crate::console_text::limit_text;
 use crate::release::TargetVersion;
@@ -39,8 +40,9 @@ pub enum CommandRefusal {
     Config(#[from] ConfigError),
     #[error("the cluster has had no upgrade")]
     NoRollout,
+    /// With the verdict, and the node at which the upgrade has stopped.
     #[error("{0} was condemned {1}")]
-    Condemned(TargetVersion, String),
+    Condemned(TargetVersion, String, Option<String>),
     #[error("no minor upgrade waits for its finish")]
     NothingToFinish,
     #[error("the control plane {0} is not Ready with the new release")]
@@ -62,21 +64,25 @@ pub enum CommandRefusal {
 }
 
 impl CommandRefusal {
-    pub fn suggest_fix(&self) -> &'static str {
-        match self {
+    pub fn suggest_fix(&self) -> String {
+        let fix = match self {
             Self::Config(_) => "correct it, or remove it with an empty value: kubeboot upgrade configure KEY=",
-            Self::Condemned(..) => {
-                "kubeboot rollback --cluster; or if only that node is at fault: kubeboot upgrade override"
+            Self::Condemned(_, _, node) => {
+                let go_on = format_override_command(node.as_deref().unwrap_or("NAME"));
+                return format!("kubeboot rollback --cluster; or if only that node is at fault: {go_on}");
             }
             Self::Finished(_) => {
                 "upgrade to a repaired release, or see \"After the finish\" in docs/cluster-upgrade.md"
             }
             Self::RevokedKey(_) => "leave that key out.",
             Self::TooManyKeys => "revoke one first, by a release that is built with --revoke-key.",
-            Self::CatchingUp { .. } => "wait for that node, or go on without it: kubeboot upgrade override",
+            Self::CatchingUp { node, .. } => {
+                return format!("wait for that node, or go on without it: {}", format_override_command(node));
+            }
             Self::NoReason => "give one with --reason.",
             _ => "see: kubeboot upgrade status",
-        }
+        };
+        fix.to_owned()
     }
 }
 
@@ -161,7 +167,8 @@ impl UpgradeState {
         let Some(rollout) = &mut self.rollout else { return Ok(()) };
         if let Some(verdict) = self.verdicts.get(&rollout.digest).filter(|_| rollout.phase != RolloutPhase::RollingBack)
         {
-            return Err(CommandRefusal::Condemned(rollout.version(), verdict.clone()));
+            let node = rollout.failure.as_ref().map(|failure| failure.node.clone());
+            return Err(CommandRefusal::Condemned(rollout.version(), verdict.clone(), node));
         }
         rollout.failure = None;
         Ok(())

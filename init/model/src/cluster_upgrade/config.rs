@@ -62,6 +62,15 @@ pub enum ConfigError {
     InvalidValue { key: &'static str, expected: &'static str },
 }
 
+impl ConfigError {
+    pub(super) fn key(&self) -> &str {
+        match self {
+            Self::UnknownKey(key) => key,
+            Self::InvalidValue { key, .. } => key,
+        }
+    }
+}
+
 impl UpgradeConfig {
     pub fn parse(data: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         let mut config = UpgradeConfig {

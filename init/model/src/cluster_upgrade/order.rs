@@ -48,7 +48,7 @@ pub enum NodeStanding {
 /// Why no further node may begin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WaitReason {
-    #[error("{0}. Fix: kubeboot upgrade configure")]
+    #[error("{0}. Fix: correct it, or remove it: kubeboot upgrade configure {key}=", key = .0.key())]
     Config(#[from] ConfigError),
     #[error("it is paused. To go on: kubeboot upgrade resume")]
     Paused,
@@ -65,8 +65,11 @@ pub enum WaitReason {
     ControlPlaneBehind(String),
     #[error("no node that is Ready has the file. If that lasts, repeat the upgrade command")]
     NoSource,
-    #[error("{0}. A control plane with that kubeboot goes on. If there is none: kubeboot upgrade override")]
-    NewerReport(NewerData),
+    #[error(
+        "{newer}. A control plane with that kubeboot goes on. If there is none: kubeboot upgrade override {node} \
+         --reason TEXT"
+    )]
+    NewerReport { node: String, newer: NewerData },
     #[error("the text of the settings is invalid")]
     InvalidSettings,
     #[error(
@@ -210,12 +213,15 @@ impl Rollout {
 
 /// Finds a report that this release must understand to lead the rollout, and does not: that of a control plane or of
 /// a lease's holder. Any other worker is only passed over.
-pub(super) fn find_newer_report<'a>(state: &UpgradeState, nodes: &'a [ClusterNode]) -> Option<&'a NewerData> {
+pub(super) fn find_newer_report<'a>(
+    state: &UpgradeState,
+    nodes: &'a [ClusterNode],
+) -> Option<(&'a str, &'a NewerData)> {
     let is_overridden = |name| state.rollout.as_ref().is_some_and(|rollout| rollout.overridden.contains_key(name));
     nodes
         .iter()
         .filter(|node| state.leases.contains_key(&node.name) || (node.is_control_plane && !is_overridden(&node.name)))
-        .find_map(|node| Some(&node.newer_report.as_ref()?.reason))
+        .find_map(|node| Some((node.name.as_str(), &node.newer_report.as_ref()?.reason)))
 }
 
 /// Returns the nodes that may get a lease now.
@@ -228,8 +234,8 @@ pub fn choose_next_nodes<'a>(
     let Some(rollout) = state.rollout.as_ref().filter(|rollout| rollout.failure.is_none()) else {
         return Ok(Vec::new());
     };
-    if let Some(newer) = find_newer_report(state, nodes) {
-        return Err(WaitReason::NewerReport(newer.clone()));
+    if let Some((node, newer)) = find_newer_report(state, nodes) {
+        return Err(WaitReason::NewerReport { node: node.to_owned(), newer: newer.clone() });
     }
     let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
     let mut due = rollout.list_due_nodes(nodes);

@@ -6,6 +6,7 @@ mod settings;
 
 use proptest::prelude::*;
 
+use crate::cluster_status::verdict::ClusterObservation;
 use crate::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
 use crate::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use crate::cluster_upgrade::object::UpgradeObject;
@@ -141,6 +142,12 @@ impl Cluster {
         (0..rounds).map(run_round).collect::<Vec<_>>().join(" ").trim().to_owned()
     }
 
+    /// Returns the first fix of `kubeboot status --cluster`.
+    fn find_printed_fix(&self) -> String {
+        let seen = ClusterObservation { upgrade: self.object.state.clone(), ..ClusterObservation::default() };
+        seen.judge(self.now).findings.remove(0).fix
+    }
+
     fn show(&self) -> String {
         ClusterUpgradeView::new(&self.object, &self.nodes, "cp0", self.now).render()
     }
@@ -260,6 +267,27 @@ fn lying_worker_counts_only_in_its_own_turn() {
     assert!(matches!(cluster.command(UpgradeCommand::Resume), Err(CommandRefusal::Condemned(..))));
     cluster.command(UpgradeCommand::Override { node: "a3".into(), reason: "it lies".into() }).unwrap();
     assert_eq!(cluster.run(20), "a4 a5+a6");
+}
+
+#[test]
+fn stopped_upgrade_shows_only_the_ways_on_that_are_open() {
+    for (progress, may_resume) in
+        [(StepProgress::Failed("no room".into()), true), (StepProgress::Condemned("a crash".into()), false)]
+    {
+        let mut cluster = Cluster::new(SAME_MINOR);
+        cluster.start(false);
+        assert_eq!(cluster.advance(), "cp0");
+        cluster.answer(0, progress);
+        assert_eq!(cluster.run(3), "");
+        let fix = cluster.find_printed_fix();
+        assert!(fix.contains("rollback --cluster") && fix.ends_with("upgrade override cp0 --reason TEXT"), "{fix}");
+        assert!(cluster.show().contains(&format!("Fix: {fix}")), "{}", cluster.show());
+        assert_eq!(fix.contains("upgrade resume"), may_resume);
+        match cluster.command(UpgradeCommand::Resume) {
+            Ok(()) => assert!(may_resume),
+            Err(refusal) => assert!(!may_resume && refusal.suggest_fix().ends_with("override cp0 --reason TEXT")),
+        }
+    }
 }
 
 #[test]

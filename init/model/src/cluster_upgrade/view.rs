@@ -94,6 +94,40 @@ impl NodeView {
     }
 }
 
+impl NodeFailure {
+    /// Returns the ways on for an upgrade that has stopped here.
+    pub fn advise_on_upgrade(&self, may_resume: bool, may_roll_back: bool) -> String {
+        let resume = if may_resume { "remove the cause and run kubeboot upgrade resume, " } else { "" };
+        let roll_back = if may_roll_back { "go back with kubeboot rollback --cluster, " } else { "" };
+        let go_on = format_override_command(&self.node);
+        format!("{resume}upgrade to another release, {roll_back}or go on without the node: {go_on}")
+    }
+
+    /// Returns the ways on for a revision of the settings that has stopped here.
+    pub fn advise_on_settings(&self) -> String {
+        format!(
+            "apply a corrected text, go back with kubeboot settings rollback, try again with kubeboot upgrade resume, \
+             or go on without the node: {}",
+            format_override_command(&self.node)
+        )
+    }
+}
+
+impl UpgradeState {
+    /// Returns the ways on if the upgrade has stopped, without the commands that would be refused.
+    pub fn advise_on_stopped_upgrade(&self) -> Option<String> {
+        let rollout = self.rollout.as_ref()?;
+        let may_resume = rollout.phase == RolloutPhase::RollingBack || !self.verdicts.contains_key(&rollout.digest);
+        // A rollback means the latest upgrade, and waits for nodes that catch up with another.
+        let is_latest = self.other_rollouts.iter().all(|other| other.number < rollout.number);
+        Some(rollout.failure.as_ref()?.advise_on_upgrade(may_resume, is_latest && rollout.snapshot_node.is_none()))
+    }
+}
+
+pub(super) fn format_override_command(node: &str) -> String {
+    format!("kubeboot upgrade override {node} --reason TEXT")
+}
+
 impl fmt::Display for UpgradeEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", format_time(self.time), self.text)
@@ -104,7 +138,9 @@ pub(super) fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeVie
     let lease = state.leases.get(&node.name);
     let progress = match (lease, &state.rollout) {
         (Some(lease), _) => match node.find_progress(lease.number) {
-            _ if !node.is_ready => format!("{}: not Ready. If it never returns: kubeboot upgrade override", lease.step),
+            _ if !node.is_ready => {
+                format!("{}: not Ready. If it never returns: {}", lease.step, format_override_command(&node.name))
+            }
             Some(StepProgress::Working(activity)) => format!("{}: {activity}", lease.step),
             _ => format!("{}: holds the upgrade lease", lease.step),
         },
@@ -138,6 +174,7 @@ pub fn summarize_upgrade(object: &UpgradeObject, running: Option<(ReleaseVersion
     };
     let offer = |version| format!("A newer version is available: kubeboot upgrade {version} --cluster");
     let mut lines: Vec<_> = state.rollout.iter().map(|rollout| describe_rollout(rollout, object)).collect();
+    lines.extend(state.advise_on_stopped_upgrade().map(|fix| format!("Fix: {fix}")));
     lines.extend(state.describe_budgets());
     if let Ok(config) = object.parse_config() {
         lines.extend(config.describe_holds().map(|hold| format!("Hold: {hold}")));

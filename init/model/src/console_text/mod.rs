@@ -114,10 +114,15 @@ pub fn replace_control_characters(text: &str) -> String {
 
 /// The longest text that is taken from a node or an admin, in characters.
 const MAX_TEXT_LENGTH: usize = 600;
+/// How many characters of a problem stay before a fix of any length.
+const MIN_PROBLEM_LENGTH: usize = 100;
 
-/// Makes a text from outside fit for a stored record, and for a terminal.
+/// Makes a text from outside fit for a stored record, and for a terminal. If it ends with a fix, the problem before
+/// that is cut first.
 pub fn limit_text(text: &str) -> String {
-    replace_control_characters(&text.chars().take(MAX_TEXT_LENGTH).collect::<String>())
+    let (problem, fix) = text.split_at(text.rfind(". Fix: ").unwrap_or(text.len()));
+    let room = MAX_TEXT_LENGTH.saturating_sub(fix.chars().count()).max(MIN_PROBLEM_LENGTH);
+    replace_control_characters(&problem.chars().take(room).chain(fix.chars()).take(MAX_TEXT_LENGTH).collect::<String>())
 }
 
 #[cfg(test)]

@@ -35,19 +35,26 @@ pub fn assign_causes<'a>(results: impl IntoIterator<Item = &'a mut HealthCheckRe
     }
 }
 
-/// Says where to look next for the programs that fail by themselves. Boots and trials store the bare observations.
-pub fn add_fixes(results: &mut [HealthCheckResult], is_control_plane: bool) {
+/// Says where to look next for the programs that fail by themselves on the node `name`, and what may mend them.
+/// Boots and trials store the bare observations.
+pub fn add_fixes(results: &mut [HealthCheckResult], name: &str, is_control_plane: bool) {
+    let advise = |program: &str, flag: &str| {
+        format!("see why: kubeboot logs {program}. If it lasts: kubeboot node reboot {name}{flag}")
+    };
+    // A node drains itself, for which it needs its API server and its kubelet.
+    let without_drain = " --without-drain";
     for result in results.iter_mut().filter(|result| !result.pass && result.cause.is_none()) {
         let fix = match result.check {
             CheckId::Api if !is_control_plane => {
-                "ask a control plane, which also knows whether a lost quorum needs kubeboot etcd recover: kubeboot \
-                 --node CONTROL-PLANE status"
+                "ask a control plane, which also knows whether a lost quorum needs etcd recover: kubeboot --node \
+                 CONTROL-PLANE status"
+                    .to_owned()
             }
-            CheckId::Api => "see why: kubeboot logs kube-apiserver",
-            CheckId::Etcd => "see why: kubeboot logs etcd",
-            CheckId::Kubelet => "see why: kubeboot logs kubelet",
-            CheckId::Flannel => "see why: kubeboot logs flanneld",
-            CheckId::KubeProxy => "see why: kubeboot logs kube-proxy",
+            CheckId::Api => advise("kube-apiserver", without_drain),
+            CheckId::Etcd => advise("etcd", without_drain),
+            CheckId::Kubelet => advise("kubelet", without_drain),
+            CheckId::Flannel => advise("flanneld", ""),
+            CheckId::KubeProxy => advise("kube-proxy", ""),
             _ => continue,
         };
         result.observed = format!("{}. Fix: {fix}", result.observed.trim_end_matches('.'));
@@ -97,9 +104,17 @@ mod tests {
     fn worker_without_an_api_server_points_to_the_recovery() {
         let mut results = [CheckId::Api, CheckId::Kubelet].map(|check| HealthCheckResult::new(check, Err("timed out")));
         assign_causes(&mut results);
-        add_fixes(&mut results, false);
+        add_fixes(&mut results, "w-1", false);
         assert!(results[0].observed.contains("etcd recover"), "{results:?}");
         assert_eq!(results[1].observed, "timed out");
+    }
+
+    #[test]
+    fn failing_program_has_a_remedy_that_does_not_need_it() {
+        let mut results = [CheckId::Kubelet, CheckId::Flannel].map(|check| HealthCheckResult::new(check, Err("down")));
+        add_fixes(&mut results, "w-1", false);
+        assert!(results[0].observed.ends_with("kubeboot node reboot w-1 --without-drain"), "{results:?}");
+        assert!(results[1].observed.ends_with("kubeboot node reboot w-1"), "{results:?}");
     }
 
     #[test]

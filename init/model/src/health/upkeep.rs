@@ -19,7 +19,7 @@ pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
     if disk.available >= disk.reserve() / 4 * 5 {
         return Ok(state);
     }
-    let snapshots = if is_control_plane { " or snapshots (kubeboot etcd delete)" } else { "" };
+    let snapshots = if is_control_plane { " or snapshots (kubeboot etcd delete SNAPSHOT)" } else { "" };
     Err(format!(
         "{state}; below {}, pods are evicted and upgrades refused. Fix: enlarge the disk and restart the machine, or \
          delete pods{snapshots}",
@@ -35,7 +35,7 @@ pub fn check_authorities(certificates: &[CertificateStatus], now: UnixSeconds) -
     let left = end.saturating_sub(now);
     let state = format!("the first authority, {name}, ends in {} days", left / DAY);
     let fix = "correct the clock if it is wrong. Otherwise see on a control plane why it was not renewed, or upgrade \
-        that one: kubeboot logs kubeboot-agent";
+        that one: kubeboot --node CONTROL-PLANE logs kubeboot-agent";
     Some(if left >= AUTHORITY_WARNING_TIME { Ok(state) } else { Err(format!("{state}. Fix: {fix}").into()) })
 }
 

@@ -268,8 +268,8 @@ pub enum StateError {
 }
 
 /// Ends a fix that needs a reset.
-pub const RESET_FIX: &str =
-    "A reset deletes this machine's keys, and etcd's data and snapshots: kubeboot reset --keep-volumes";
+pub const RESET_FIX: &str = "A reset deletes this machine's keys, and etcd's data and snapshots: \
+    kubeboot --node ADDRESS reset --keep-volumes --reboot";
 
 impl StateError {
     /// Returns what the admin can do about it.
@@ -282,12 +282,16 @@ impl StateError {
                 RESET_FIX.to_owned(),
             ],
             StateError::LostNodeIdentity { .. } => {
-                vec!["join again as a new machine, with a new token, after: kubeboot reset --keep-volumes".to_owned()]
+                vec![
+                    "join again as a new machine, with a new token,".to_owned(),
+                    "after: kubeboot --node ADDRESS reset --keep-volumes --reboot".to_owned(),
+                ]
             }
             StateError::JoinInterrupted { .. } => {
                 vec![
                     "continue joining: kubeboot.role=control-plane, with its token,".to_owned(),
-                    "or bootstrap a new cluster after: kubeboot reset --keep-volumes".to_owned(),
+                    "or bootstrap a new cluster after: kubeboot --node ADDRESS reset --keep-volumes --reboot"
+                        .to_owned(),
                 ]
             }
             StateError::Newer(_) => vec![format!("{}.", newer_data::FIX)],

@@ -48,8 +48,8 @@ pub(super) fn check_machine_id(context: &CheckContext) -> CheckOutcome {
     check_if_known(&facts.machine_id, |id| {
         let mut findings: Vec<Finding> = Vec::new();
         if let Some(problem) = id.problem() {
-            let fix =
-                "kubeboot reset --keep-volumes generates a new one, and deletes the machine's keys and etcd's data";
+            let fix = "kubeboot --node ADDRESS reset --keep-volumes --reboot generates a new one, and deletes the \
+                       machine's keys and etcd's data";
             findings.push(error(format!("the machine-id {problem}"), fix));
         }
         if facts.dmi.has_shared_uuid() {

@@ -188,7 +188,7 @@ pub fn format_warning(warning: &SettingWarning, colors: ColorMode) -> String {
 /// Formats a line about a setting whose change is ignored, because the first boot pinned its value.
 pub fn format_ignored_setting(difference: &SettingDifference, colors: ColorMode) -> String {
     let fix = match find_key(&difference.key).map(|key| key.effect) {
-        Some(Effect::Restart(_) | Effect::Reboot) => "To change it: kubeboot settings apply",
+        Some(Effect::Restart(_) | Effect::Reboot) => "To change it: kubeboot settings apply FILE",
         _ => {
             "Only a reset changes it, which deletes the machine's keys and etcd's data: kubeboot --node ADDRESS reset \
               --keep-volumes"

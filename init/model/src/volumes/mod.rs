@@ -209,23 +209,29 @@ impl VolumeMismatch {
         let give_up = |volume: &LocalVolume| {
             let claim = volume.claim.as_deref().and_then(|claim| claim.split_once('/'));
             let (namespace, name) = claim.unwrap_or(("NAMESPACE", "CLAIM"));
+            let (namespace, name) = (limit_text(namespace), limit_text(name));
             format!("to give its data up and start empty: kubectl delete pvc --namespace {namespace} {name}")
         };
-        limit_text(&match self {
+        // The values are limited one by one, because a command that is cut could name another claim.
+        match self {
             Self::OrphanedFolder { folder, .. } => format!(
                 "use its data again with: kubeboot volume adopt {0} --claim {1}; or destroy it with: kubeboot volume \
                  delete {0}",
-                folder.name,
-                folder.claim.as_deref().unwrap_or("NAMESPACE/NAME")
+                limit_text(&folder.name),
+                limit_text(folder.claim.as_deref().unwrap_or("NAMESPACE/NAME"))
             ),
             Self::MissingFolder(volume) if volume.on_disk => {
                 format!("attach the node's storage.disk and restart the machine; or, {}", give_up(volume))
             }
             Self::MissingFolder(volume) => give_up(volume),
-            Self::MissingNode(volume) => {
-                format!("let the machine join again with its name and its volumes; or, {}", give_up(volume))
-            }
-        })
+            Self::MissingNode(volume) => format!(
+                "if only the Node was deleted, a boot registers it again: kubeboot node reboot {0} --without-drain. If \
+                 the node was removed: kubeboot --node ADDRESS reset --keep-volumes --reboot, for a worker then \
+                 kubeboot node free-name {0}, and let it join with a token. Only if the machine is lost, {1}",
+                limit_text(&volume.node),
+                give_up(volume)
+            ),
+        }
     }
 }
 

@@ -41,6 +41,10 @@ fn restore_leaves_folders_without_volumes_and_the_reverse() {
     );
     assert!(found[0].suggest_fix().contains("kubeboot volume adopt pvc-1 --claim shop/db"));
     assert!(found[1].suggest_fix().ends_with("kubectl delete pvc --namespace shop db"));
+    let fix = found[2].suggest_fix();
+    let (keeping, destroying) = fix.split_once("Only if the machine is lost").unwrap();
+    assert!(keeping.contains("node reboot gone --without-drain") && keeping.contains("reset --keep-volumes"), "{fix}");
+    assert!(!keeping.contains("kubectl delete") && destroying.ends_with("--namespace shop db"), "{fix}");
 }
 
 #[test]

@@ -175,13 +175,17 @@ pub fn explain_older_node(request: &AdminRequest, error: CommandError) -> Comman
             );
         }
         AdminRequest::Inspect(Inspection::Machine { .. }) => {
-            return report_too_old(request, "inspect", "look into its support bundle (kubeboot support-bundle)");
+            return report_too_old(
+                request,
+                "inspect",
+                "look into its support bundle (kubeboot support-bundle -o FILE)",
+            );
         }
         AdminRequest::Maintenance(MaintenanceRequest::Volume { .. }) => {
             return report_too_old(request, "volume", "list the PersistentVolumes with kubectl get pv");
         }
         AdminRequest::Inspect(inspection) => {
-            (inspection.command_name(), "look into its support bundle (kubeboot support-bundle)")
+            (inspection.command_name(), "look into its support bundle (kubeboot support-bundle -o FILE)")
         }
         AdminRequest::Maintenance(MaintenanceRequest::Reset { keep_volumes: true, .. }) => {
             return crate::admin::maintenance::refuse_keeping_volumes("release");
@@ -193,13 +197,13 @@ pub fn explain_older_node(request: &AdminRequest, error: CommandError) -> Comman
         _ => return error,
     };
     let reason = format!("the node's release is too old for {command} with --node (kubeboot 0.1.0-beta)");
-    let fix = format!("upgrade the node (kubeboot upgrade), or {other_way}.");
+    let fix = format!("upgrade the node (kubeboot upgrade RELEASE), or {other_way}.");
     CommandError::new(Exit::BadInput, request.failure_summary(), reason, &fix)
 }
 
 fn report_too_old(request: &AdminRequest, command: &str, other_way: &str) -> CommandError {
     let reason = format!("the node's release is too old for {command} with --node (kubeboot 0.1.0 or older)");
-    let fix = format!("upgrade the node (kubeboot upgrade), or {other_way}.");
+    let fix = format!("upgrade the node (kubeboot upgrade RELEASE), or {other_way}.");
     CommandError::new(Exit::BadInput, request.failure_summary(), reason, &fix)
 }
 

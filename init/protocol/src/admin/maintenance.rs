@@ -194,8 +194,8 @@ pub struct ResetTarget {
 pub fn refuse_keeping_volumes(part: &str) -> CommandError {
     let reason = format!("its {part} is too old for --keep-volumes, and would delete the volumes on /var");
     let fix = format!(
-        "upgrade its {part} (kubeboot upgrade). Or copy what you need from the volumes, and leave the flag out to \
-         delete them."
+        "upgrade its {part} (kubeboot upgrade FILE). Or copy what you need from the volumes, and leave the flag out \
+         to delete them."
     );
     CommandError::new(Exit::Rejected, "The machine was not reset", reason, &fix)
 }

@@ -197,16 +197,18 @@ fn explain_rejection(
         Rejection::NotAccepted if context.purpose == ConnectionPurpose::Rejoin => explain(
             format!("the cluster at {} does not know this machine's key", context.server),
             &[
-                "kubeboot reset --keep-volumes on this machine, then join with a fresh token, from: kubeboot token create",
+                "reset this machine: kubeboot --node ADDRESS reset --keep-volumes --reboot",
+                "then join with a fresh token, from: kubeboot --node CONTROL-PLANE token create",
             ],
         ),
         Rejection::NotAccepted => explain(
             "no control plane here accepts this token",
-            &["check the token, or make a new one with: kubeboot token create"],
+            &["check the token, or make a new one with: kubeboot --node CONTROL-PLANE token create"],
         ),
         Rejection::WindowClosed => explain(
             "the time in which control planes join with the founder's token is over",
-            &["make a fresh token for this one machine with: kubeboot token create --role control-plane"],
+            &["make a fresh token for this one machine with: kubeboot --node CONTROL-PLANE token create --role \
+               control-plane"],
         ),
         Rejection::NameTaken => explain(
             format!("the cluster has another machine with the name {name}, or had one until recently"),
@@ -230,12 +232,16 @@ fn explain_rejection(
         Rejection::AddressUnproven(owner) => explain_unproven_address(&owner, context),
         Rejection::OtherNode => explain(
             format!("this machine is already a node of the cluster, under another name than {name} or in another role"),
-            &["start it with its old name and role, or start over with: kubeboot reset --keep-volumes"],
+            &[
+                "start it with its old name and role,",
+                "or start over with: kubeboot --node ADDRESS reset --keep-volumes --reboot",
+            ],
         ),
         Rejection::Removed => explain(
             "this machine was removed from the cluster, and its key with it",
             &[
-                "to join it again as a new machine: kubeboot reset --keep-volumes, and a fresh token from: kubeboot token create",
+                "to join it again as a new machine: kubeboot --node ADDRESS reset --keep-volumes --reboot",
+                "and a fresh token from: kubeboot --node CONTROL-PLANE token create",
             ],
         ),
         Rejection::InvalidAddress => explain(
@@ -246,7 +252,7 @@ fn explain_rejection(
         Rejection::PodCidrFull { capacity } => explain(
             format!("the cluster's pod CIDR has room for {capacity} nodes, and the cluster has as many"),
             &[
-                "remove a node that is gone: kubeboot node remove NAME",
+                "remove a node that is gone: kubeboot --node CONTROL-PLANE node remove NAME",
                 "or found a cluster with a larger cluster.pod-cidr: a /11 has room for 8,192 nodes",
             ],
         ),
@@ -343,8 +349,8 @@ fn explain_wrong_token_kind(role: NodeRole, token_kind: TokenKind) -> Explanatio
         TokenKind::Fleet => ("for the workers of a fleet", "kb1f"),
     };
     let (expected_prefix, command) = match role {
-        NodeRole::Worker => ("kb1w", "kubeboot token create"),
-        NodeRole::ControlPlane => ("kb1c", "kubeboot token create --role control-plane"),
+        NodeRole::Worker => ("kb1w", "kubeboot --node CONTROL-PLANE token create"),
+        NodeRole::ControlPlane => ("kb1c", "kubeboot --node CONTROL-PLANE token create --role control-plane"),
     };
     explain(
         format!("this machine's role is {}, but its token is {description} ({prefix}-…)", describe_role(role)),
@@ -386,8 +392,8 @@ fn explain_admin_rejection(rejection: Rejection, by: &VerifiedNode) -> Explanati
             format!("the worker {name} does not know this ssh key as an admin's"),
             &[
                 "use --identity with an admin's key (ssh-add -l lists the keys in your ssh agent)",
-                "or ask another admin to add yours on a control plane: kubeboot admin add; workers learn of it within a \
-                 minute, disconnected ones when they reconnect",
+                "or ask another admin to add yours on a control plane: kubeboot admin add KEY; workers learn of it \
+                 within a minute, disconnected ones when they reconnect",
             ],
         ),
         (Rejection::Busy, VerifiedNode::Worker { name }) => explain(
@@ -402,7 +408,7 @@ fn explain_admin_rejection(rejection: Rejection, by: &VerifiedNode) -> Explanati
             "this ssh key does not administer the cluster",
             &[
                 "use --identity with an admin's key (ssh-add -l lists the keys in your ssh agent)",
-                "or ask another admin to add yours: kubeboot admin add",
+                "or ask another admin to add yours: kubeboot admin add KEY",
                 "or start a control plane with it: kubeboot.admin=",
             ],
         ),

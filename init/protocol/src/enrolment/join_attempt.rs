@@ -249,8 +249,8 @@ pub fn build_report(errors: &[JoinAttemptError], context: &JoinContext<'_>) -> E
 /// Builds the report for a machine without a token.
 pub fn build_missing_token_report(role: NodeRole) -> ErrorReport {
     let (prefix, command) = match role {
-        NodeRole::Worker => ("kb1w", "kubeboot token create"),
-        NodeRole::ControlPlane => ("kb1c", "kubeboot token create --role control-plane"),
+        NodeRole::Worker => ("kb1w", "kubeboot --node CONTROL-PLANE token create"),
+        NodeRole::ControlPlane => ("kb1c", "kubeboot --node CONTROL-PLANE token create --role control-plane"),
     };
     ErrorReport {
         summary: "Unable to join".to_owned(),

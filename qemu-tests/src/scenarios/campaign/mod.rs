@@ -111,7 +111,9 @@ impl Campaign {
             let tally = play::play_stories(&mut env, &mut stories);
             if !tally.as_ref().is_ok_and(|tally| tally.broken_promises.is_empty()) {
                 let kept = save_logs(&folder, cluster_start.elapsed())?.display().to_string();
-                println!("Logs: {kept}\nTo repeat it: ./qemu-tests/run --campaign --seed {seed} --replay {kept}/stories.log");
+                println!(
+                    "Logs: {kept}\nTo repeat it: ./qemu-tests/run --campaign --seed {seed} --replay {kept}/stories.log"
+                );
             }
             fs::remove_dir_all(&folder)?;
             total.add(tally.inspect_err(|_| println!("{total}"))?);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use model::api_objects::{NODES_PATH, Node};
 use model::cluster_records::fleet::describe_ending_tokens;
 use model::cluster_records::objects::{
-    KIND_LABEL, NODE_KIND, NodeObject, TOKEN_KIND, TokenObject, format_node_object_name,
+    KIND_LABEL, NODE_KIND, NodeObject, REMOVAL_KIND, TOKEN_KIND, TokenObject, format_node_object_name,
+    format_removal_object_name,
 };
 use model::cluster_status::verdict::{ClusterObservation, ObservedNode, WriteFailure};
 use model::cluster_status::webhook::{CONFIGURATION_KINDS, WebhookConfiguration};
@@ -98,10 +99,12 @@ fn observe_objects(api: &ApiClient, own_name: &str, seen: &mut ClusterObservatio
         // A webhook that hangs takes up to 30 s to be named.
         let write = scope.spawn(|| probe_writes(api, own_name).err().map(|error| explain_write_failure(api, &error)));
         let (unreadable, mut inventory) = (&mut seen.unreadable, VolumeInventory::default());
-        let (records, tokens) =
+        let Records { nodes: records, tokens, removals } =
             keep_readable(unreadable, "the records of machines", list_records(api)).unwrap_or_default();
         seen.ending_tokens = describe_ending_tokens(&tokens, &records, clock::unix_seconds());
         seen.records = records.into_iter().map(|node| node.record).collect();
+        let revoked = seen.records.iter().filter(|it| removals.contains(&format_removal_object_name(&it.public_key)));
+        seen.revoked = revoked.map(|record| record.name.clone()).collect();
         let nodes = api.collect_items(NODES_PATH, |node: Node| {
             inventory.folders.insert(node.metadata.name.clone(), volumes::read_reported_folders(&node));
             Some(ObservedNode::from_node(&node))
@@ -128,18 +131,29 @@ fn observe_objects(api: &ApiClient, own_name: &str, seen: &mut ClusterObservatio
     });
 }
 
+#[derive(Default)]
+struct Records {
+    nodes: Vec<NodeObject>,
+    tokens: Vec<TokenObject>,
+    /// The names of the objects that mark keys as removed.
+    removals: BTreeSet<String>,
+}
+
 /// A damaged record is left out. `kubeboot token list` names it.
-fn list_records(api: &ApiClient) -> Result<(Vec<NodeObject>, Vec<TokenObject>), HostError> {
-    let mut tokens = Vec::new();
-    let path = format!("{CONFIG_MAPS_PATH}?labelSelector={KIND_LABEL}%20in%20({NODE_KIND},{TOKEN_KIND})");
+fn list_records(api: &ApiClient) -> Result<Records, HostError> {
+    let (mut tokens, mut removals) = (Vec::new(), BTreeSet::new());
+    let path =
+        format!("{CONFIG_MAPS_PATH}?labelSelector={KIND_LABEL}%20in%20({NODE_KIND},{TOKEN_KIND},{REMOVAL_KIND})");
     let nodes = api.collect_items(&path, |object: Value| {
         let node = NodeObject::from_json(&object).ok();
-        if node.is_none() {
+        if object["metadata"]["labels"][KIND_LABEL] == REMOVAL_KIND {
+            removals.extend(object["metadata"]["name"].as_str().map(str::to_owned));
+        } else if node.is_none() {
             tokens.extend(TokenObject::from_json(&object).ok());
         }
         node.filter(|node| node.enrolled)
     })?;
-    Ok((nodes, tokens))
+    Ok(Records { nodes, tokens, removals })
 }
 
 /// Each worker takes two requests, so those beyond a limit are judged like any other machine.

@@ -229,8 +229,8 @@ impl AdminService for ControlPlaneAdmin {
                 false => {
                     let reason =
                         format!("no worker was removed that had the name {name}, or the name was freed before");
-                    let fix = "if a node has this name, remove the node: kubeboot node remove";
-                    Err(CommandError::new(Exit::Failure, summary, reason, fix).into())
+                    let fix = format!("if a node has this name, remove the node: kubeboot node remove {name}");
+                    Err(CommandError::new(Exit::Failure, summary, reason, &fix).into())
                 }
             },
             AdminRequest::NodeRemove { name, drain_timeout } => {
@@ -318,7 +318,7 @@ impl ControlPlaneAdmin {
         };
         let build_last_admin_error = || {
             let reason = "it is the last admin: nobody could administer the cluster over the network any more";
-            let fix = "add another first: kubeboot admin add; or, if that is what you want, --yes-remove-the-last. \
+            let fix = "add another first: kubeboot admin add KEY; or, if that is what you want, --yes-remove-the-last. \
                        Afterwards: kubeboot.admin= with another key on a control plane's kernel command line.";
             CommandError::new(Exit::BadInput, summary, reason, fix)
         };

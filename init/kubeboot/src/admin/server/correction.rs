@@ -56,7 +56,7 @@ fn correct_pinned(root: &SystemRoot, correction: Correction) -> Result<Vec<Strin
             Exit::Rejected,
             SUMMARY,
             reason,
-            "on a node that works: kubeboot settings apply",
+            "on a node that works: kubeboot settings apply FILE",
         ));
     };
     let given = validate_corrected(Inputs::default(), &[correction]).map_err(|problems| reject_settings(&problems))?;

@@ -151,7 +151,8 @@ fn explain_read_error(error: ReleaseReadError) -> MaintenanceError {
         ReleaseReadError::Io(error) => HostError::from(error).context("can't read the release").into(),
         error @ ReleaseReadError::Signature(SignatureError::UnknownKey { .. }) => refuse(
             error,
-            "get the file from whoever signs this machine's releases. If that key is your new one: kubeboot release trust",
+            "get the file from whoever signs this machine's releases. If that key is your new one: kubeboot release \
+             trust FILE",
         ),
         error => refuse(error, "get the file again, from whoever signs this machine's releases."),
     }
@@ -195,7 +196,7 @@ pub(super) fn steer_cluster_upgrade(
     if matches!(command, Some(UpgradeCommand::TrustKeys(_))) {
         crate::upgrade::cluster::keys::adopt_keys(root, &store::read_object(&api)?.state)?;
     }
-    Ok(write_json(sink, &view.map_err(|refusal: CommandRefusal| refuse(&refusal, refusal.suggest_fix()))?)?)
+    Ok(write_json(sink, &view.map_err(|refusal: CommandRefusal| refuse(&refusal, &refusal.suggest_fix()))?)?)
 }
 
 pub(super) fn request_rollback(

@@ -129,7 +129,7 @@ impl SwitchArgs {
     fn find_status(&self, list: &AddOnList) -> Result<AddOnStatus, CommandError> {
         let status = list.addons.iter().find(|status| status.name == self.addon.name).cloned();
         status.ok_or_else(|| {
-            self.refuse(Exit::Rejected, "the cluster's release does not have it", "upgrade: kubeboot upgrade")
+            self.refuse(Exit::Rejected, "the cluster's release does not have it", "kubeboot upgrade RELEASE --cluster")
         })
     }
 

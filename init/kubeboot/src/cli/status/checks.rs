@@ -51,7 +51,7 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
         None => status.problems.push("the cluster's control planes are not known: no API server is ready".to_owned()),
     }
     causes::assign_causes(status.checks.iter_mut().chain(&mut status.upkeep));
-    causes::add_fixes(&mut status.checks, this_node.is_control_plane());
+    causes::add_fixes(&mut status.checks, &this_node.node.name, this_node.is_control_plane());
 }
 
 /// Asks etcd's members beside the node's own programs: without a quorum, both take their whole time.

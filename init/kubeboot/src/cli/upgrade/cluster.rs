@@ -171,14 +171,12 @@ pub(super) fn upgrade_cluster(args: &Args, target: &Target) -> Result<Exit, Comm
 }
 
 fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<Exit, CommandError> {
-    let Some(NodeFailure { node, reason }) = &view.failure else {
+    let Some(failure @ NodeFailure { node, reason }) = &view.failure else {
         return print_result(output, view, &view.render()).map(|()| Exit::Success);
     };
     print_progress(output, &view.render());
-    let fix = format!(
-        "remove the cause and run kubeboot upgrade resume, upgrade to another release, go back with kubeboot rollback \
-         --cluster, or go on without the node: kubeboot upgrade override {node} --reason TEXT"
-    );
+    // The view does not say which commands the cluster would refuse.
+    let fix = failure.advise_on_upgrade(true, true);
     let error =
         CommandError::new(Exit::Failure, "The cluster's upgrade has stopped", format!("{node}: {reason}"), &fix);
     Err(error.with_state("No other node begins. Those that are done keep the new version."))

@@ -47,7 +47,8 @@ impl SettingsDiff {
             let digest = node.find_settings_report().and_then(|report| report.digest);
             let present = known.iter().map(|revision| build(revision)).find(|overlay| overlay.digest == digest);
             if node.is_too_old_for(wanted) {
-                diff.notes.push(format!("{} needs a newer release first: kubeboot upgrade", node.name));
+                diff.notes
+                    .push(format!("{} needs a newer release first: kubeboot upgrade RELEASE --cluster", node.name));
             } else if present.is_none() && digest.is_some() {
                 diff.notes
                     .push(format!("{} has an earlier revision, so it is compared with its first boot", node.name));

@@ -41,7 +41,9 @@ impl SettingsRollout {
         NodeStanding::PassedOver(match (node.find_settings_report(), self.overridden.get(&node.name)) {
             (Some(report), _) if is_done(report) => return NodeStanding::Done,
             (_, Some(reason)) => reason.clone(),
-            _ if node.is_too_old_for(&self.revision) => "its release is too old. Fix: kubeboot upgrade".to_owned(),
+            _ if node.is_too_old_for(&self.revision) => {
+                "its release is too old. Fix: kubeboot upgrade RELEASE --cluster".to_owned()
+            }
             (None, _) => "its agent has not reported its settings".to_owned(),
             _ if !node.is_ready && !node.is_control_plane => "it is not Ready".to_owned(),
             _ => return NodeStanding::Due(NodeStep::Configure),

@@ -71,8 +71,10 @@ pub fn describe_trouble(state: &UpgradeState) -> Vec<String> {
         };
         Some(format!("Revision {} of the settings {progress}", rollout.revision.abbreviate()))
     });
+    let failure = state.settings.as_ref().and_then(|rollout| rollout.failure.as_ref());
+    let fix = failure.map(|failure| format!("Fix: {}", failure.advise_on_settings()));
     let problem = state.settings_problem.as_ref().map(|problem| {
         format!("The text of the cluster's settings is invalid: {}. Fix: kubeboot settings apply FILE", problem.reason)
     });
-    rollout.into_iter().chain(problem).collect()
+    rollout.into_iter().chain(fix).chain(problem).collect()
 }

@@ -81,6 +81,8 @@ fn failure_stops_the_others_until_a_newer_revision_or_a_command() {
         cluster.answer(0, StepProgress::Failed("kubelet keeps failing".into()));
         assert_eq!((cluster.run(3).as_str(), cluster.find_settled_text()), ("", MAX_PODS));
         assert!(cluster.show().contains("has stopped at cp0: kubelet keeps failing"));
+        let fix = cluster.find_printed_fix();
+        assert!(fix.contains("kubeboot settings rollback") && cluster.show_settings().contains(&fix), "{fix}");
         cluster.command(command).unwrap();
     }
     assert_eq!(cluster.advance(), "cp1");

@@ -84,6 +84,19 @@ fn every_join_failure_names_a_fix() {
 }
 
 #[test]
+fn commands_on_the_console_of_a_rejected_machine_need_no_login() {
+    for purpose in [ConnectionPurpose::Join(NodeRole::Worker), ConnectionPurpose::Rejoin] {
+        for rejection in all_rejections() {
+            let error = HandshakeError::Rejected { rejection, local_time: NOW, server_time: NOW };
+            let fix = error.to_report(&context(purpose)).fix.join("\n");
+            for command in ["kubeboot reset --keep-volumes", "kubeboot token ", "kubeboot node "] {
+                assert!(!fix.contains(command), "{fix}");
+            }
+        }
+    }
+}
+
+#[test]
 fn admin_connection_failures_have_reviewed_texts() {
     let render_rejection = |by: &VerifiedNode, rejection| {
         render_report(&HandshakeError::AdminRejected { rejection, by: by.clone() }, ConnectionPurpose::Administer)

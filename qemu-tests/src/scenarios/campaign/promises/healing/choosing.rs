@@ -156,7 +156,9 @@ impl Situation<'_> {
         let control_planes = || self.machines.iter().filter(|it| it.is_control_plane && it.power == Power::On);
         match command.node.as_deref() {
             None if begins_with(&command.arguments, "node remove") => {
-                find(&self.lead.source).filter(|it| it.is_control_plane).or_else(|| control_planes().next())
+                // No node removes itself.
+                let may_remove = |it: &&Hardware| it.is_control_plane && command.arguments.get(2) != Some(&it.name);
+                find(&self.lead.source).filter(may_remove).or_else(|| control_planes().find(may_remove))
             }
             None => find(&self.lead.source).or_else(|| control_planes().next()),
             Some("ADDRESS" | "NEW-ADDRESS" | "WORKER") => find(&self.lead.subject).or(find(&self.lead.source)),

@@ -57,8 +57,7 @@ const CONDITIONS: &[(&str, Condition)] = &[
     ("for good", Condition::Lost),
     ("never returns", Condition::Lost),
     ("go on without", Condition::Lost),
-    // What follows is the choice of those who can't.
-    ("let the machine join again", Condition::Lost),
+    ("if it lasts", Condition::Always),
     // The command before it is tried first.
     ("if the node does not answer", Condition::Always),
     ("to wait no longer", Condition::Unknown),

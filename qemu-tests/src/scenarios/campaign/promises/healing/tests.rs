@@ -1,10 +1,13 @@
 //! The product's own texts, and what the admin makes of them.
 
+use model::check::CheckId;
 use model::cluster_status::verdict::ClusterObservation;
+use model::cluster_upgrade::NodeFailure;
 use model::cluster_upgrade::order::WaitReason;
 use model::console_text::{ColorMode, ErrorReport};
 use model::etcd::quorum::{EtcdReport, MemberHealth, MemberReport};
-use model::health::{upkeep, var};
+use model::health::{HealthCheckResult, causes, upkeep, var};
+use model::volumes::{LocalVolume, VolumeMismatch};
 use serde_json::json;
 
 use super::choosing::{Hardware, Lead, Situation};
@@ -94,21 +97,35 @@ fn commands_of_checks_are_taken_to_the_letter() {
 
 #[test]
 fn data_is_given_up_only_with_its_machine() {
-    let lead = read_lead(
-        "Fix: let the machine join again with its name and its volumes; or, to give its data up and start empty: \
-         kubectl delete pvc --namespace default data-0",
-    );
+    let (node, claim) = ("cp-2".to_owned(), Some("default/data-0".to_owned()));
+    let mismatch = VolumeMismatch::MissingNode(LocalVolume { node, claim, ..LocalVolume::default() });
+    let lead = read_lead(&format!("Fix: {}", mismatch.suggest_fix()));
     assert!(list_actions(&lead, &[On, On], true).is_empty());
     assert_eq!(list_actions(&lead, &[On, Lost], true), ["kubectl delete pvc --namespace default data-0"]);
 }
 
 #[test]
 fn stopped_upgrade_is_rolled_back_because_its_cause_is_unknown() {
-    let lead = read_lead(
-        "Fix: remove the cause and run kubeboot upgrade resume, upgrade to another release, go back with kubeboot \
-         rollback --cluster, or go on without the node: kubeboot upgrade override cp-2 --reason TEXT",
-    );
+    let failure = NodeFailure { node: "cp-2".to_owned(), reason: String::new() };
+    let lead = read_lead(&format!("Fix: {}", failure.advise_on_upgrade(true, true)));
     assert_eq!(list_actions(&lead, &[On, On], true), ["kubeboot rollback --cluster"]);
+}
+
+#[test]
+fn program_that_keeps_failing_gets_a_reboot() {
+    let mut results = [HealthCheckResult::new(CheckId::Kubelet, Err("down"))];
+    causes::add_fixes(&mut results, "cp-2", true);
+    let lead = read_lead(&results[0].observed);
+    assert_eq!(list_actions(&lead, &[On, On], true), ["kubeboot node reboot cp-2 --without-drain"]);
+    assert!(list_actions(&lead, &[On, On], false).is_empty());
+}
+
+#[test]
+fn interrupted_removal_of_a_running_machine_is_finished() {
+    let status = ClusterObservation { revoked: ["cp-2".to_owned()].into(), ..ClusterObservation::default() }.judge(0);
+    let lead = Complaint::from_finding(&status.findings[0], "cp-2").lead;
+    assert_eq!(list_actions(&lead, &[On, On], true), ["kubeboot node remove cp-2"]);
+    assert!(list_actions(&lead, &[Off, On], true).is_empty(), "no other control plane runs");
 }
 
 #[test]
