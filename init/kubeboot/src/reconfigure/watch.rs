@@ -101,6 +101,8 @@ impl Candidate for WatchedSettings<'_> {
             _ => true,
         });
         let mut seen = compare_with_baseline(*system, observer, &required, &results);
+        // A new machine has had no Node, and the settings may be why.
+        seen.disturbance.take_if(|_| self.is_after_boot && !self.is_only_about_kubelet);
         seen.crashes.retain(|crash| match crash.program.as_str() {
             "kubeboot" | "coredns" => false,
             program => passes(&results, &CheckId::Api) || INDEPENDENT_PROGRAMS.contains(&program),

@@ -43,6 +43,8 @@ pub struct TrialObserver {
     pub needed_room: usize,
     /// Whether the probe pod was left out for lack of room, at the last observation.
     pub lacks_room: bool,
+    /// Whether the API server had no Node of this machine, at the last observation.
+    pub lacks_node: bool,
     /// Whether a ready pod fails its check if it has just restarted again.
     pub distrusts_crashing_pods: bool,
     has_admin_api_answered: bool,
@@ -65,6 +67,7 @@ impl TrialObserver {
             scheduled_pod: ScheduledPod::default(),
             needed_room: 2,
             lacks_room: false,
+            lacks_node: false,
             distrusts_crashing_pods: false,
             has_admin_api_answered: false,
             boot_check: None,
@@ -79,7 +82,7 @@ impl TrialObserver {
 
     /// Runs every check anew. Causes come before their consequences.
     pub fn run_checks(&mut self) -> Vec<HealthCheckResult> {
-        self.lacks_room = false;
+        (self.lacks_room, self.lacks_node) = (false, false);
         let processes = list_release_processes(&self.root);
         let mut results: Vec<_> = self.programs.iter().map(|program| check_program(program, &processes)).collect();
         if !files::exists(&self.root.path(paths::EFFECTIVE_SETTINGS)) {
@@ -104,6 +107,9 @@ impl TrialObserver {
         observer.observe_for_trial();
         let mut results = health::evaluate_checks(observer.expected(), observer.observed());
         results.retain(|result| result.check != CheckId::SystemPods);
+        self.lacks_node = health::passes(&results, &CheckId::Api)
+            && matches!(observer.observed().node, Some(Err(_)))
+            && matches!(observer.api().read_node(&self.this_node.node.name), Ok(None));
         // Without an answer the observer is dropped, so that the next one reads a renewed certificate.
         let Some(Ok(pods)) = &observer.observed().pods else { return results };
         // On a full node, the kubelet would evict a user's pod to make room for the probe pod.

@@ -137,7 +137,9 @@ pub fn compare_with_baseline(
 ) -> Observation {
     let mut crashes = system.collect_crashes(observer);
     crashes.retain(|crash| counts_crash(baseline, &crash.program));
-    Observation { failures: find_failures(baseline, results), crashes, ..Observation::default() }
+    let was_deleted = observer.lacks_node && baseline.contains(&CheckId::Kubelet);
+    let disturbance = was_deleted.then_some(Disturbance::NodeDeleted);
+    Observation { failures: find_failures(baseline, results), crashes, disturbance, lacks_effect: false }
 }
 
 /// What is on trial.
@@ -159,7 +161,8 @@ pub fn watch_trial(
     loop {
         let mut seen = candidate.observe(&mut observer, system.now() - start)?;
         let problem = seen.describe_problem();
-        seen.disturbance = problem.as_ref().and_then(|_| system.find_disturbance(&observer));
+        let noticed = seen.disturbance.take();
+        seen.disturbance = problem.as_ref().and_then(|_| system.find_disturbance(&observer).or(noticed));
         if let Some(outcome) = trial.judge(system.now() - start, &seen) {
             return Some(outcome);
         }

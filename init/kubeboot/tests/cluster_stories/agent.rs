@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
+use model::cluster_upgrade::controller::{advance_rollout, end_leases_of_removed_nodes, only_waits_for_holders};
 use model::cluster_upgrade::holder::{choose_options, find_slot_to_leave, judge_step};
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::order::NodeStep;
@@ -181,6 +181,7 @@ impl World {
             return None;
         }
         let (mut next, now) = (UpgradeObject::clone(&self.upgrade), self.read_clock(index));
+        end_leases_of_removed_nodes(&mut next.state, &self.nodes, now, |name| self.has_record(name));
         next.state.note_budgets(&self.nodes, now, || Some(Vec::new()));
         advance_rollout(&mut next, &self.nodes, now);
         (next != *self.upgrade).then_some(next)

@@ -70,6 +70,10 @@ impl World {
         EnrolmentStore::new(Arc::<Records>::clone(&self.records))
     }
 
+    pub fn has_record(&self, name: &str) -> bool {
+        self.open_store().find_node(name).expect("a valid record").is_some_and(|node| node.enrolled)
+    }
+
     pub fn add_founder(&mut self, name: String, role: NodeRole) {
         let (index, address) = (self.machines.len(), self.allocate_address());
         let mut machine = Machine::new(index, name, role, address);
@@ -357,7 +361,10 @@ impl World {
                 self.list_removed_machines(&facts).for_each(|machine| machine.surroundings.is_gone = true);
                 self.delete_node(&facts.name);
             }
-            (RemovalStep::DeleteRecord, _) => _ = self.open_store().delete_node(&facts.name).expect("an answer"),
+            (RemovalStep::DeleteRecord, _) => {
+                self.open_store().delete_node(&facts.name).expect("an answer");
+                self.has_news = true;
+            }
             _ => {}
         }
         self.removal = Some(Removal { facts, steps });

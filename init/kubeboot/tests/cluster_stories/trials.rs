@@ -8,7 +8,7 @@ use model::cluster_upgrade::report::StepProgress;
 use model::facts::DiskSpace;
 use model::health::HealthCheckResult;
 use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, list_boot_candidates, list_committed_releases};
-use model::upgrade::surroundings::Surroundings;
+use model::upgrade::surroundings::{Disturbance, Surroundings};
 use model::upgrade::trial::{Crash, Observation, Trial, TrialOutcome};
 use model::upgrade::{SupervisorTask, UpgradeOptions, choose_task};
 
@@ -235,7 +235,8 @@ impl World {
         };
         let backs_off = std::mem::replace(&mut watch.backs_off, is_cluster_away && !has_api);
         let mut seen = Observation::default();
-        if !has_api || backs_off || !machine.has_working_programs() || self.find_node(&machine.record.name).is_none() {
+        let lacks_node = has_api && self.find_node(&machine.record.name).is_none();
+        if !has_api || backs_off || !machine.has_working_programs() || lacks_node {
             seen.failures.push(HealthCheckResult::new(CheckId::Kubelet, Err("the Node is not Ready")));
             let surroundings = Surroundings {
                 cluster_problem: is_cluster_away.then(|| "no answer".to_owned()),
@@ -243,7 +244,7 @@ impl World {
                 io_pressure: 0.0,
                 clock_step: machine.surroundings.clock_offset.abs_diff(watch.clock_offset),
             };
-            seen.disturbance = surroundings.find_disturbance();
+            seen.disturbance = surroundings.find_disturbance().or(lacks_node.then_some(Disturbance::NodeDeleted));
         }
         if machine.memory.harm == Some(Harm::Crashes) {
             seen.crashes.push(Crash { program: "kubelet".to_owned(), count: 1, message: "panic".to_owned() });

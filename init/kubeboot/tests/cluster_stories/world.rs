@@ -50,8 +50,6 @@ pub enum Reached {
 /// A situation in which kubeboot does not keep its promises yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Gap {
-    /// The lease ends with the Node although the trial goes on, and the trial takes the missing Node for a fault.
-    NodeDeletedInStep,
     /// A worker reports and begins between a controller's read and its write, which puts the lease off.
     StepBegunBesideDecision,
     /// A rollback gives the lease a new number, so a worker that is not Ready in its trial seems not to have begun.
@@ -312,13 +310,6 @@ impl World {
     pub fn delete_node(&mut self, name: &str) {
         self.nodes.retain(|node| node.name != name);
         self.has_news = true;
-        let holds_lease = self.upgrade.state.leases.contains_key(name);
-        for index in 0..self.machines.len() {
-            let machine = &mut self.machines[index];
-            machine.memory.is_agent_due = true;
-            if machine.record.name == name && machine.is_wanted() && (holds_lease || !machine.is_idle()) {
-                self.excuse_step(index, Gap::NodeDeletedInStep);
-            }
-        }
+        self.machines.iter_mut().for_each(|machine| machine.memory.is_agent_due = true);
     }
 }

@@ -234,7 +234,7 @@ impl UpgradeState {
         }
         if failure.take_if(|failure| failure.node == name).is_some() {
             self.verdicts.retain(|digest, _| Some(*digest) != condemned);
-        } else if !nodes.iter().any(|node| node.name == name) {
+        } else if !self.leases.contains_key(name) && !nodes.iter().any(|node| node.name == name) {
             return Err(CommandRefusal::UnknownNode(name.to_owned()));
         }
         let text = limit_text(&format!("overridden by {admin}: {reason}"));

@@ -21,11 +21,7 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
     let (config, state) = (object.parse_config(), &mut object.state);
     for (name, lease) in state.leases.clone() {
         if let Some(outcome) = collect_outcome(state, &lease, nodes.iter().find(|node| node.name == name)) {
-            state.leases.remove(&name);
-            state.record_event(now, &format!("{name}: {} {outcome}", lease.step));
-            if lease.step != NodeStep::Configure {
-                state.restart_budget_wait(now);
-            }
+            end_lease(state, &name, lease.step, &outcome, now);
         }
     }
     if let Some(rollout) = state.rollout.as_mut().filter(|_| state.leases.is_empty()) {
@@ -59,23 +55,48 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
     settings::order::grant_leases(state, &config, nodes, now);
 }
 
+/// Ends the leases of machines that have left the cluster. A missing Node does not show that: its machine may be in the
+/// middle of a trial. `has_record` is asked only about holders without a Node.
+pub fn end_leases_of_removed_nodes(
+    state: &mut UpgradeState,
+    nodes: &[ClusterNode],
+    now: UnixSeconds,
+    has_record: impl Fn(&str) -> bool,
+) {
+    for (name, lease) in state.leases.clone() {
+        if nodes.iter().all(|node| node.name != name) && !has_record(&name) {
+            end_lease(state, &name, lease.step, "ends, because the node was removed", now);
+        }
+    }
+}
+
+fn end_lease(state: &mut UpgradeState, name: &str, step: NodeStep, outcome: &str, now: UnixSeconds) {
+    state.leases.remove(name);
+    state.record_event(now, &format!("{name}: {step} {outcome}"));
+    if step != NodeStep::Configure {
+        state.restart_budget_wait(now);
+    }
+}
+
 /// Returns whether all leases are taken and none has ended, so that the other nodes need not be read.
 pub fn only_waits_for_holders(object: &UpgradeObject, holders: &[ClusterNode]) -> bool {
     let (leases, mut state) = (&object.state.leases, object.state.clone());
     let is_kept = |(name, lease): (&String, _)| {
-        collect_outcome(&mut state, lease, holders.iter().find(|node| node.name == *name)).is_none()
+        let node = holders.iter().find(|node| node.name == *name);
+        node.is_some() && collect_outcome(&mut state, lease, node).is_none()
     };
     object.parse_config().is_ok_and(|config| leases.len() >= config.max_unavailable) && leases.iter().all(is_kept)
 }
 
 /// Returns how a lease has ended, or none if its node keeps it.
 fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<&ClusterNode>) -> Option<String> {
-    if let (NodeStep::Configure, Some(rollout), Some(node)) = (lease.step, &mut state.settings, node) {
+    // Every holder has had a report. A Node without one was deleted, and its kubelet has registered it again.
+    let node = node.filter(|node| node.report.is_some())?;
+    if let (NodeStep::Configure, Some(rollout)) = (lease.step, &mut state.settings) {
         return rollout.collect_outcome(lease, node);
     }
-    let (Some(rollout), Some(node)) = (state.rollout.as_mut().filter(|_| lease.step != NodeStep::Configure), node)
-    else {
-        return Some("ends, because the node was removed".to_owned());
+    let Some(rollout) = state.rollout.as_mut().filter(|_| lease.step != NodeStep::Configure) else {
+        return Some("ends, because its rollout is gone".to_owned());
     };
     let reason = match node.find_progress(lease.number) {
         // A node reports before it acts, so this one was off already.

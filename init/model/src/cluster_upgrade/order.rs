@@ -63,6 +63,11 @@ pub enum WaitReason {
          command, or remove that node"
     )]
     ControlPlaneBehind(String),
+    #[error(
+        "{0} holds the upgrade lease, and its Node was deleted. Fix, if that lasts: kubeboot upgrade override {0} \
+         --reason TEXT"
+    )]
+    HolderWithoutNode(String),
     #[error("no node that is Ready has the file. If that lasts, repeat the upgrade command")]
     NoSource,
     #[error(
@@ -224,6 +229,13 @@ pub(super) fn find_newer_report<'a>(
         .find_map(|node| Some((node.name.as_str(), &node.newer_report.as_ref()?.reason)))
 }
 
+/// Checks that each holder has a Node with a report. Otherwise not even its role is known.
+pub(super) fn check_holders(state: &UpgradeState, nodes: &[ClusterNode]) -> Result<(), WaitReason> {
+    let has_reported = |node: &ClusterNode| node.report.is_some() || node.newer_report.is_some();
+    let unknown = state.leases.keys().find(|name| !nodes.iter().any(|node| node.name == **name && has_reported(node)));
+    unknown.map_or(Ok(()), |name| Err(WaitReason::HolderWithoutNode(name.clone())))
+}
+
 /// Returns the nodes that may get a lease now.
 pub fn choose_next_nodes<'a>(
     state: &UpgradeState,
@@ -237,6 +249,7 @@ pub fn choose_next_nodes<'a>(
     if let Some((node, newer)) = find_newer_report(state, nodes) {
         return Err(WaitReason::NewerReport { node: node.to_owned(), newer: newer.clone() });
     }
+    check_holders(state, nodes)?;
     let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
     let mut due = rollout.list_due_nodes(nodes);
     due.retain(|(node, _)| !holds_lease(node) && !state.has_settings_lease());

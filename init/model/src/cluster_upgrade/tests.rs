@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod disruption;
+mod leases;
 mod settings;
 
 use proptest::prelude::*;

@@ -26,6 +26,9 @@ pub enum Disturbance {
     DiskSlow,
     #[error("the clock was set by {0} s")]
     ClockSet(u64),
+    /// A kubelet registers its Node only when it starts.
+    #[error("the Node was deleted")]
+    NodeDeleted,
 }
 
 const MAX_IO_PRESSURE: f32 = 30.0;
@@ -49,7 +52,11 @@ impl Surroundings {
 impl Disturbance {
     /// Whether the disturbance can make this program crash.
     pub fn can_crash(&self, program: &str) -> bool {
-        // A `kubeboot boot` that crashes configures no network, so a cluster out of reach must not excuse it.
-        !(matches!(self, Disturbance::ClusterAway(_)) && matches!(program, "kubeboot" | "containerd"))
+        match self {
+            // A `kubeboot boot` that crashes configures no network, so a cluster out of reach must not excuse it.
+            Disturbance::ClusterAway(_) => !matches!(program, "kubeboot" | "containerd"),
+            Disturbance::NodeDeleted => false,
+            Disturbance::DiskFull(_) | Disturbance::DiskSlow | Disturbance::ClockSet(_) => true,
+        }
     }
 }

@@ -136,7 +136,7 @@ impl Trial {
             // Programs back off while they fail, so they need time after even a short disturbance.
             self.deadline = (self.deadline + interval).max(now + self.timeout / 2);
             self.last_disturbance = Some(disturbance.clone());
-            if matches!(disturbance, Disturbance::ClusterAway(_)) {
+            if matches!(disturbance, Disturbance::ClusterAway(_) | Disturbance::NodeDeleted) {
                 self.time_without_cluster += interval;
             }
         }
@@ -343,6 +343,13 @@ mod tests {
             run_trial(|_| observe(true, Some("flanneld"), disturb(0))),
             (TrialOutcome::Unclear { is_cut_off: true, .. }, 240)
         ));
+    }
+
+    #[test]
+    fn deleted_node_gives_no_verdict_and_excuses_no_crash() {
+        let run = |crashed| run_trial(|_| observe(true, crashed, Some(Disturbance::NodeDeleted)));
+        assert!(matches!(run(None), (TrialOutcome::Unclear { is_cut_off: false, .. }, 240)));
+        assert!(matches!(run(Some("kubelet")), (TrialOutcome::Failed(_), 2)));
     }
 
     #[test]

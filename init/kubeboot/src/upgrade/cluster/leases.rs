@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use model::api_objects::CONTROL_PLANE_LABEL;
-use model::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
+use model::cluster_records::objects::{NodeObject, format_node_object_name};
+use model::cluster_upgrade::controller::{advance_rollout, end_leases_of_removed_nodes, only_waits_for_holders};
 use model::cluster_upgrade::disruption::{BUDGETS_PATH, Budget, PodDisruptionBudget};
 use model::cluster_upgrade::object::UpgradeObject;
 use model::cluster_upgrade::report::ClusterNode;
@@ -16,6 +17,7 @@ use model::cluster_upgrade::{RolloutPhase, UpgradeState};
 use tracing::info;
 
 use crate::api_client::ApiClient;
+use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::api_client::paging::PAGE_LENGTH;
 use crate::cluster::metallb;
 use crate::sys::clock;
@@ -52,6 +54,7 @@ impl LeaseController {
         self.listed_count = 0;
         let this = RefCell::new(&mut *self);
         let advance = |object: &mut UpgradeObject, nodes: &[ClusterNode]| {
+            end_leases_of_removed_nodes(&mut object.state, nodes, clock::unix_seconds(), |name| has_record(api, name));
             note_metallb_problem(api, &mut object.state, nodes);
             object.state.note_budgets(nodes, clock::unix_seconds(), || read_budgets(api));
             advance_rollout(object, nodes, clock::unix_seconds());
@@ -89,7 +92,9 @@ impl LeaseController {
             advance_rollout(&mut preview, &Vec::from_iter(self.nodes.values().cloned()), clock::unix_seconds());
             next.extend(preview.state.leases.keys().filter(|name| !fresh.contains(*name)).cloned());
             if next.is_empty() {
-                return Ok(!preview.state.leases.is_empty());
+                // The lease of a holder without a Node may end, which the preview does not show.
+                let leases = &preview.state.leases;
+                return Ok(!leases.is_empty() && leases.keys().all(|name| self.nodes.contains_key(name)));
             }
         }
         Ok(false)
@@ -100,6 +105,17 @@ impl LeaseController {
         self.nodes.retain(|name, _| !names.contains(name));
         self.nodes.extend(nodes.into_iter().map(|node| (node.name.clone(), node)));
         Ok(())
+    }
+}
+
+/// A record that can't be read counts, so that its lease stays.
+fn has_record(api: &ApiClient, name: &str) -> bool {
+    match api.get_optional(&format!("{CONFIG_MAPS_PATH}/{}", format_node_object_name(name))) {
+        Ok(object) => object.is_some_and(|object| NodeObject::from_json(&object).map_or(true, |node| node.enrolled)),
+        Err(error) => {
+            info!("the record of {name} can't be read: {error}");
+            true
+        }
     }
 }
 

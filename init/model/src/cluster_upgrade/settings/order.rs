@@ -2,7 +2,7 @@
 
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::UpgradeConfig;
-use crate::cluster_upgrade::order::{NodeStanding, NodeStep, WaitReason};
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep, WaitReason, check_holders};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
 use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::cluster_upgrade::settings::{SettingsReport, SettingsRollout};
@@ -129,6 +129,7 @@ pub(super) fn choose_next_nodes<'a>(
     let Some(rollout) = state.settings.as_ref().filter(|rollout| rollout.failure.is_none()) else {
         return Ok(Vec::new());
     };
+    check_holders(state, nodes)?;
     rollout.find_obstacle(nodes).map_or(Ok(()), Err)?;
     let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
     let mut due = rollout.list_due_nodes(nodes);

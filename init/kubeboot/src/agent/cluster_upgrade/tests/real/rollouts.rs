@@ -108,7 +108,7 @@ fn check_failure_stops_the_rollout(cluster: &mut TestCluster) {
     assert_eq!(cluster.advance(), name_workers(121..171));
 }
 
-/// A holder may only be cut off, so its lease ends only by an override or with its Node.
+/// A holder may only be cut off, so its lease ends only by an override, or if it has neither a Node nor a record.
 fn check_dead_holders_keep_their_leases(cluster: &mut TestCluster) {
     let dead = name_workers(121..124);
     let nodes: Vec<_> = dead.iter().map(|name| cluster.switch_off(name)).collect();

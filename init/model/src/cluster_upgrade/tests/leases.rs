@@ -1,0 +1,33 @@
+//! When a lease ends, and when it must not.
+
+use crate::cluster_upgrade::controller::end_leases_of_removed_nodes;
+use crate::cluster_upgrade::tests::*;
+
+/// Returns a cluster in which the first worker, `a3`, has just got its lease.
+fn reach_first_worker() -> Cluster {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    cluster.start(false);
+    cluster.run(3);
+    assert_eq!(cluster.advance(), "a3");
+    cluster
+}
+
+#[test]
+fn lease_outlasts_its_node_and_ends_with_the_record() {
+    let mut cluster = reach_first_worker();
+    let deleted = cluster.nodes.remove(3);
+    end_leases_of_removed_nodes(&mut cluster.object.state, &cluster.nodes, 0, |_| true);
+    assert_eq!(cluster.advance(), "a3");
+    assert!(cluster.show().contains("kubeboot upgrade override a3"), "{}", cluster.show());
+
+    cluster.nodes.push(ClusterNode { is_ready: false, report: None, ..deleted });
+    assert_eq!([cluster.advance(), cluster.advance()], ["a3"; 2], "its kubelet has registered it again");
+
+    cluster.nodes.pop();
+    end_leases_of_removed_nodes(&mut cluster.object.state, &cluster.nodes, 0, |_| false);
+    assert_eq!(cluster.advance(), "a4");
+
+    cluster.nodes.remove(3);
+    cluster.command(UpgradeCommand::Override { node: "a4".into(), reason: "it has no Node".into() }).unwrap();
+    assert_eq!(cluster.advance(), "a5");
+}
