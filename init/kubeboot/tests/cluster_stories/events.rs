@@ -11,7 +11,7 @@ use model::upgrade::UpgradeOptions;
 
 use crate::machine::{HARMS, Machine, RELEASES, REVISIONS};
 use crate::trials::OPTIONS;
-use crate::world::{Gap, MAX_MACHINES, Reached, World};
+use crate::world::{MAX_MACHINES, Reached, World};
 
 /// About as long as one rollout takes.
 const ROUNDS_WITH_EVENTS: usize = 36;
@@ -114,15 +114,7 @@ impl World {
         if let Err(refusal) = object.apply_command(command, &self.nodes, "admin", self.read_clock(server)) {
             return self.note(server, format!("refuses: {refusal}"));
         }
-        for index in 0..self.machines.len() {
-            let machine = &mut self.machines[index];
-            machine.has_tried_harm &= *command != UpgradeCommand::Resume;
-            let name = &machine.record.name;
-            let is_renumbered = object.state.leases.get(name) != self.upgrade.state.leases.get(name);
-            if is_renumbered && !machine.is_control_plane() && !machine.is_idle() {
-                self.excuse_step(index, Gap::RollbackInTrial);
-            }
-        }
+        self.machines.iter_mut().for_each(|machine| machine.has_tried_harm &= *command != UpgradeCommand::Resume);
         self.write_upgrade(server, object);
     }
 

@@ -52,8 +52,6 @@ pub enum Reached {
 pub enum Gap {
     /// A worker reports and begins between a controller's read and its write, which puts the lease off.
     StepBegunBesideDecision,
-    /// A rollback gives the lease a new number, so a worker that is not Ready in its trial seems not to have begun.
-    RollbackInTrial,
     /// The return from a trial restarts a working etcd member without asking whether the others can do without it.
     ReturnTakesQuorum,
 }

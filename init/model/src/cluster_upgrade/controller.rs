@@ -88,10 +88,23 @@ pub fn only_waits_for_holders(object: &UpgradeObject, holders: &[ClusterNode]) -
     object.parse_config().is_ok_and(|config| leases.len() >= config.max_unavailable) && leases.iter().all(is_kept)
 }
 
+/// A node reports before it acts, so a worker that has not was off already.
+fn is_off_before_step(lease: &UpgradeLease, node: &ClusterNode) -> bool {
+    // A rollback gives a new number to the leases of nodes that are in their trial.
+    let has_begun = |(number, progress): &(u64, StepProgress)| {
+        *number == lease.number || (lease.step == NodeStep::RollBack && matches!(progress, StepProgress::Working(_)))
+    };
+    let is_off = !node.is_ready && !node.is_control_plane;
+    is_off && node.report.as_ref().is_some_and(|report| !report.lease.as_ref().is_some_and(has_begun))
+}
+
 /// Returns how a lease has ended, or none if its node keeps it.
 fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<&ClusterNode>) -> Option<String> {
     // Every holder has had a report. A Node without one was deleted, and its kubelet has registered it again.
     let node = node.filter(|node| node.report.is_some())?;
+    if is_off_before_step(lease, node) {
+        return Some("is put off: it is not Ready".to_owned());
+    }
     if let (NodeStep::Configure, Some(rollout)) = (lease.step, &mut state.settings) {
         return rollout.collect_outcome(lease, node);
     }
@@ -99,8 +112,6 @@ fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<
         return Some("ends, because its rollout is gone".to_owned());
     };
     let reason = match node.find_progress(lease.number) {
-        // A node reports before it acts, so this one was off already.
-        None if !node.is_ready && !node.is_control_plane => return Some("is put off: it is not Ready".to_owned()),
         None | Some(StepProgress::Working(_)) => return None,
         Some(StepProgress::Done) if !node.is_ready => return None,
         Some(StepProgress::Done) if rollout.find_step(node.report.as_ref()?) != Some(lease.step) => {

@@ -84,7 +84,6 @@ impl SettingsRollout {
         let reason = match node.find_progress(lease.number) {
             Some(StepProgress::Working(_)) => return None,
             _ if lease.number < self.number => return Some("ends, because a newer revision follows".to_owned()),
-            None if !node.is_ready && !node.is_control_plane => return Some("is put off: it is not Ready".to_owned()),
             None => return None,
             Some(StepProgress::Done) if !node.is_ready || self.find_missing_marks(lease, node).is_some() => {
                 return None;

@@ -31,3 +31,14 @@ fn lease_outlasts_its_node_and_ends_with_the_record() {
     cluster.command(UpgradeCommand::Override { node: "a4".into(), reason: "it has no Node".into() }).unwrap();
     assert_eq!(cluster.advance(), "a5");
 }
+
+#[test]
+fn rollback_waits_for_a_worker_that_is_not_ready_in_its_trial() {
+    let mut cluster = reach_first_worker();
+    cluster.answer(3, StepProgress::Working("on trial".into()));
+    cluster.nodes[3].is_ready = false;
+    cluster.command(UpgradeCommand::RollBack).unwrap();
+    assert_eq!(cluster.run(3), "a3 a3 a3");
+    cluster.nodes[3].is_ready = true;
+    assert_eq!(cluster.run(9), "a3 cp0 cp1 cp2");
+}
