@@ -248,7 +248,7 @@ impl Participant {
         self.publish_report(api, report)?;
         // The lease is read again after the report, so that it is not put off while this node acts on it.
         let state = if begins { store::read_object(api)?.state } else { return Ok(is_working) };
-        if state.leases.get(&self.this_node.node.name) == Some(lease) {
+        if state.may_begin(&self.this_node.node.name, lease) {
             self.begin_step(api, &state, lease, since);
         }
         Ok(is_working)

@@ -13,7 +13,7 @@ use model::cluster_upgrade::{Rollout, UpgradeLease, UpgradeState};
 use model::slots::{SlotEvent, SlotState};
 
 use crate::machine::{Change, Machine, find_release_harm, find_revision_harm};
-use crate::world::{Gap, Reached, World};
+use crate::world::{Reached, World};
 
 const MAX_FAILED_TRANSFERS: u8 = 12;
 
@@ -56,8 +56,7 @@ impl World {
         };
         let (mut report, lease) = (machine.build_report(), view.state.leases.get(&machine.record.name));
         let progress = lease.and_then(|lease| machine.judge_lease(&view.state, lease));
-        let begins =
-            lease.filter(|it| progress.is_none() && self.upgrade.state.leases.get(&machine.record.name) == Some(*it));
+        let begins = lease.filter(|it| progress.is_none() && self.upgrade.state.may_begin(&machine.record.name, it));
         let progress = progress.unwrap_or_else(|| StepProgress::Working("preparing".to_owned()));
         let is_busy = if lease.is_some() { matches!(progress, StepProgress::Working(_)) } else { !report.is_settled };
         machine.memory.controls_leases = machine.is_control_plane() && !is_busy;
@@ -78,12 +77,6 @@ impl World {
         let machine = &mut self.machines[index];
         machine.is_excused &= !machine.is_idle();
         machine.memory.is_agent_due = true;
-        let name = &self.machines[index].record.name;
-        let mut decisions =
-            self.machines.iter().filter(|it| !it.surroundings.is_gone).filter_map(|it| it.memory.decision.as_ref());
-        if decisions.any(|(read, next)| *read == self.upgrade_version && next.state.leases.get(name) != Some(lease)) {
-            self.excuse_step(index, Gap::StepBegunBesideDecision);
-        }
         let object = Rc::clone(&self.upgrade);
         match (lease.step, &object.state.rollout, &object.state.settings) {
             (NodeStep::Configure, _, Some(rollout)) => self.request_change(index, rollout, lease),

@@ -67,7 +67,7 @@ pub struct Machine {
     pub refusals: u8,
     pub memory: Memory,
     pub surroundings: Surroundings,
-    /// Whether a [`crate::world::Gap`] or a restore has taken the lease of its latest step.
+    /// Whether a restore has taken the lease of its latest step.
     pub is_excused: bool,
     /// Whether it has got a harmful revision since an admin last asked for one.
     pub has_tried_harm: bool,

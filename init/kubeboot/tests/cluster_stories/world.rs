@@ -50,8 +50,6 @@ pub enum Reached {
 /// A situation in which kubeboot does not keep its promises yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Gap {
-    /// A worker reports and begins between a controller's read and its write, which puts the lease off.
-    StepBegunBesideDecision,
     /// The return from a trial restarts a working etcd member without asking whether the others can do without it.
     ReturnTakesQuorum,
 }
@@ -168,12 +166,6 @@ impl World {
         self.note(index, format!("meets the gap {gap:?}"));
         self.reach(Reached::Gap(gap));
         !self.is_strict
-    }
-
-    pub fn excuse_step(&mut self, index: usize, gap: Gap) {
-        if self.note_gap(index, gap) {
-            (self.machines[index].is_excused, self.machines[index].has_tried_harm) = (true, false);
-        }
     }
 
     pub fn read_clock(&self, index: usize) -> UnixSeconds {

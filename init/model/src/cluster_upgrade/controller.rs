@@ -1,5 +1,6 @@
 //! Ends and grants upgrade leases. Every control plane runs this, and compare-and-swap lets one of them win.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::certificates::UnixSeconds;
@@ -24,6 +25,7 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
             end_lease(state, &name, lease.step, &outcome, now);
         }
     }
+    state.withheld_leases = list_leases_to_withhold(state, nodes);
     if let Some(rollout) = state.rollout.as_mut().filter(|_| state.leases.is_empty()) {
         forget_unused_snapshot(rollout, nodes);
     }
@@ -85,7 +87,17 @@ pub fn only_waits_for_holders(object: &UpgradeObject, holders: &[ClusterNode]) -
         let node = holders.iter().find(|node| node.name == *name);
         node.is_some() && collect_outcome(&mut state, lease, node).is_none()
     };
-    object.parse_config().is_ok_and(|config| leases.len() >= config.max_unavailable) && leases.iter().all(is_kept)
+    object.parse_config().is_ok_and(|config| leases.len() >= config.max_unavailable)
+        && leases.iter().all(is_kept)
+        && list_leases_to_withhold(&object.state, holders) == object.state.withheld_leases
+}
+
+fn list_leases_to_withhold(state: &UpgradeState, nodes: &[ClusterNode]) -> BTreeMap<String, u64> {
+    let find_number = |node: &ClusterNode| {
+        let lease = state.leases.get(&node.name).filter(|lease| is_off_before_step(lease, node))?;
+        Some((node.name.clone(), lease.number))
+    };
+    nodes.iter().filter_map(find_number).collect()
 }
 
 /// A node reports before it acts, so a worker that has not was off already.
@@ -102,7 +114,8 @@ fn is_off_before_step(lease: &UpgradeLease, node: &ClusterNode) -> bool {
 fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<&ClusterNode>) -> Option<String> {
     // Every holder has had a report. A Node without one was deleted, and its kubelet has registered it again.
     let node = node.filter(|node| node.report.is_some())?;
-    if is_off_before_step(lease, node) {
+    // The worker may report and begin between this decision and its write, unless its lease was withheld before.
+    if is_off_before_step(lease, node) && !state.may_begin(&node.name, lease) {
         return Some("is put off: it is not Ready".to_owned());
     }
     if let (NodeStep::Configure, Some(rollout)) = (lease.step, &mut state.settings) {

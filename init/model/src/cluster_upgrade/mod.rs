@@ -59,6 +59,9 @@ pub struct UpgradeState {
     pub budgets: Option<disruption::BudgetRecord>,
     /// The nodes that may act now: one control plane, or some workers. No lease ends by time.
     pub leases: BTreeMap<String, UpgradeLease>,
+    /// The holders that seem to have been off since their grant, with the numbers of their leases. They may not begin.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub withheld_leases: BTreeMap<String, u64>,
     /// Why releases were condemned, on whichever node.
     pub verdicts: BTreeMap<Digest, String>,
     /// The latest events, oldest first.
@@ -165,6 +168,11 @@ impl UpgradeState {
 
     pub fn last_event_number(&self) -> u64 {
         self.history.last().map_or(0, |event| event.number)
+    }
+
+    /// Whether a node may begin the step of this lease. It must have reported on the lease before it read this state.
+    pub fn may_begin(&self, node: &str, lease: &UpgradeLease) -> bool {
+        self.leases.get(node) == Some(lease) && self.withheld_leases.get(node) != Some(&lease.number)
     }
 
     fn has_release_lease(&self) -> bool {

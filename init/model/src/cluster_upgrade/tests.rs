@@ -102,6 +102,10 @@ impl Cluster {
     /// Returns the holders of the lease.
     fn advance(&mut self) -> String {
         advance_rollout(&mut self.object, &self.nodes, self.now);
+        // The write wakes the controllers.
+        if !self.object.state.withheld_leases.is_empty() {
+            advance_rollout(&mut self.object, &self.nodes, self.now);
+        }
         self.object.state.leases.keys().cloned().collect::<Vec<_>>().join("+")
     }
 

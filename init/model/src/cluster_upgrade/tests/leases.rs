@@ -42,3 +42,17 @@ fn rollback_waits_for_a_worker_that_is_not_ready_in_its_trial() {
     cluster.nodes[3].is_ready = true;
     assert_eq!(cluster.run(9), "a3 cp0 cp1 cp2");
 }
+
+#[test]
+fn worker_that_begins_beside_the_decision_to_put_it_off_keeps_its_lease() {
+    let mut cluster = reach_first_worker();
+    let lease = cluster.object.state.leases["a3"].clone();
+    cluster.nodes[3].is_ready = false;
+    assert!(!only_waits_for_holders(&cluster.object, &cluster.nodes));
+    advance_rollout(&mut cluster.object, &cluster.nodes, 0);
+    assert!(cluster.object.state.leases.keys().eq(["a3"]) && !cluster.object.state.may_begin("a3", &lease));
+
+    cluster.report(3).lease = Some((lease.number, StepProgress::Working("preparing".into())));
+    assert_eq!(cluster.advance(), "a3");
+    assert!(cluster.object.state.may_begin("a3", &lease));
+}
