@@ -4,7 +4,7 @@
 //! its original. Minor upgrades, OS images, budgets and fencing are left out.
 //!
 //! `STORY_SEED=7 cargo test --profile tools --workspace --test cluster_stories -- --nocapture` tells one story.
-//! `STORY_COUNT` runs more stories, and `STORY_STRICT=1` lets the known [`world::Gap`]s break promises too.
+//! `STORY_COUNT` runs more stories.
 #![allow(clippy::disallowed_methods, reason = "a test that is told its seed by the environment")]
 
 #[path = "cluster_stories/agent.rs"]
@@ -55,7 +55,7 @@ fn read_variable(name: &str) -> Option<u64> {
 }
 
 fn run_story(seed: u64) -> Story {
-    let mut world = World::new(seed, read_variable("STORY_STRICT") == Some(1));
+    let mut world = World::new(seed);
     let result = catch_unwind(AssertUnwindSafe(|| {
         world.run_events();
         world.run_ending();

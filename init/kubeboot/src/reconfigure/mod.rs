@@ -38,7 +38,7 @@ use crate::upgrade::observer::find_pod_limit;
 use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::settings::checks::check_servers;
 use crate::upgrade::supervisor_channel::read_release_status;
-use crate::upgrade::trial::RealSystem;
+use crate::upgrade::trial::{RealSystem, await_spare_vote};
 
 /// How long a change waits for an upgrade or a drain of this machine, or for the other control planes.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -240,6 +240,15 @@ impl<'a> Change<'a> {
 
     /// A boot renders everything from the stored settings, so it is the last resort.
     fn go_back(&self, from: &Settings, to: &Settings) -> Result<(), HostError> {
+        let restarts_etcd =
+            || switch::list_restarts(self.root, &self.this_node, from, to).is_ok_and(|it| it.contains("etcd"));
+        // An admin's return needs no cluster.
+        if !matches!(self.request.kind, ChangeKind::Return(_)) && self.this_node.is_control_plane() && restarts_etcd() {
+            await_spare_vote(self.system, |state| {
+                self.announce(state);
+                true
+            });
+        }
         self.announce("going back to the last good settings");
         // A control plane that joins may have got its vote, and with it further static pods.
         let this_node = ThisNode::load(self.root).unwrap_or_else(|_| self.this_node.clone());

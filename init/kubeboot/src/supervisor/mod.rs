@@ -40,7 +40,7 @@ use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::upgrade::supervisor_channel::{self, WakeSocket};
-use crate::upgrade::trial::RealSystem;
+use crate::upgrade::trial::{RealSystem, await_spare_vote};
 use crate::upgrade::{probe_pod, processes};
 
 /// The pause while there is nothing to do. A request ends it.
@@ -139,6 +139,7 @@ impl Supervisor {
             // A swap was cut short, by an error or by the end of the previous supervisor.
             _ if self.progress.is_swapping => self.return_to_committed(&slots, false)?,
             Some(SupervisorTask::Return(slot)) => {
+                self.delay_return(&slots, slot);
                 self.return_to_committed(&slots, slots.slots.get(&slot).is_some_and(|left| left.options.reboot))?;
             }
             Some(SupervisorTask::BeginTrial(slot)) => self.begin_trial(&slots, slot)?,
@@ -157,6 +158,17 @@ impl Supervisor {
             }
         }
         Ok(true)
+    }
+
+    /// A rollback does not wait: an admin's needs no cluster, and the cluster's has asked the other control planes.
+    fn delay_return(&mut self, slots: &Slots, slot: Slot) {
+        let is_unordered = |state| matches!(state, SlotState::Suspect | SlotState::Pending | SlotState::Staged);
+        let Some(content) = slots.slots.get(&slot).filter(|content| is_unordered(content.state)) else { return };
+        let system = self.system.clone();
+        await_spare_vote(&*system, |state| {
+            self.announce(state);
+            self.is_unchanged(content)
+        });
     }
 
     fn mount_slot(&self, slots: &Slots, slot: Slot) -> Result<(StoredRelease, PathBuf), HostError> {

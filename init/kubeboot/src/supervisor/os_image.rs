@@ -16,7 +16,10 @@ impl Supervisor {
     pub(super) fn run_os_image_task(&mut self, slots: &Slots, task: OsImageTask) -> Result<(), HostError> {
         let content = &slots.slots[&Slot::Os];
         let (event, reason) = match task {
-            OsImageTask::Return => return self.leave_os_image(content),
+            OsImageTask::Return => {
+                self.delay_return(slots, Slot::Os);
+                return self.leave_os_image(content);
+            }
             OsImageTask::StartTrial => (SlotEvent::Start, "the firmware has started it".to_owned()),
             OsImageTask::ExplainFallback => self.explain_fallback(slots, content)?,
             OsImageTask::JudgeTrial => match node::read_active_release(&self.root)?.skipped.first() {

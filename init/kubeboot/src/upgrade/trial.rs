@@ -10,16 +10,20 @@ use model::timeline::StepOutcome;
 use model::upgrade::UpgradeOptions;
 use model::upgrade::checks::{counts_crash, find_failures};
 use model::upgrade::surroundings::Disturbance;
-use model::upgrade::trial::{Crash, Observation, Trial, TrialOutcome};
+use model::upgrade::trial::{Crash, MAX_QUORUM_WAIT, Observation, Trial, TrialOutcome};
 
 use crate::cluster::maintenance;
+use crate::etcd;
 use crate::machine::steps::report_step;
+use crate::node::ThisNode;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, systemd, wait};
 use crate::upgrade::observer::TrialObserver;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a member of etcd may take to answer.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a check must fail before a trial to count as broken before.
 pub const BASELINE_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -34,6 +38,8 @@ pub trait TrialSystem {
     fn run_checks(&self, observer: &mut TrialObserver) -> Vec<HealthCheckResult>;
     fn collect_crashes(&self, observer: &mut TrialObserver) -> Vec<Crash>;
     fn is_booting(&self) -> bool;
+    /// Whether this machine's member of etcd works, and the others have no quorum without it.
+    fn is_needed_for_quorum(&self) -> bool;
     fn reboot(&self) -> Result<(), HostError>;
 }
 
@@ -69,6 +75,11 @@ impl TrialSystem for RealSystem {
 
     fn is_booting(&self) -> bool {
         ["kubeboot", "kubeboot-health"].into_iter().any(systemd::is_unit_starting)
+    }
+
+    fn is_needed_for_quorum(&self) -> bool {
+        let Some(own) = ThisNode::load(&self.root).ok().filter(|own| own.is_control_plane()) else { return false };
+        etcd::read_members(&self.root, &own.node, MEMBER_TIMEOUT).is_ok_and(|it| it.needs_member(&own.node.name))
     }
 
     fn reboot(&self) -> Result<(), HostError> {
@@ -169,6 +180,15 @@ pub fn watch_trial(
         // Checks fail in every trial while the programs start, so the text must not sound like a verdict.
         let state = seen.disturbance.map(|it| it.to_string()).or(problem).map(|it| format!("waiting, because {it}"));
         candidate.announce(state.as_deref().unwrap_or("all health checks pass"));
+        system.sleep(CHECK_INTERVAL);
+    }
+}
+
+/// Delays the return from a trial while its restart of etcd would end the quorum. `goes_on` is asked before each pause,
+/// with a sentence for the status.
+pub fn await_spare_vote(system: &dyn TrialSystem, mut goes_on: impl FnMut(&str) -> bool) {
+    let (end, state) = (system.now() + MAX_QUORUM_WAIT, "the return waits: etcd has no quorum without this member");
+    while system.now() < end && system.is_needed_for_quorum() && goes_on(state) {
         system.sleep(CHECK_INTERVAL);
     }
 }

@@ -135,7 +135,7 @@ impl World {
         let needs_trial = outcome.is_none();
         machine.settings.attempt = Some(Attempt { lease: Some(lease.number), digest: overlay.digest, outcome });
         let harm = machine.select_harm(find_revision_harm(&rollout.revision));
-        machine.memory.change = needs_trial.then_some(Change { overlay, harm, watch: None });
+        machine.memory.change = needs_trial.then_some(Change { overlay, harm, watch: None, failure: None });
         let is_harmed = needs_trial && harm.is_some() && machine.is_counted();
         self.note(index, format!("takes the revision {}", rollout.revision.text));
         if is_harmed {

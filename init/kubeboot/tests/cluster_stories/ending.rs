@@ -70,7 +70,7 @@ impl World {
         [ClusterUpgradeView::new(object, nodes, name, now), ClusterUpgradeView::of_settings(object, nodes, name, now)]
     }
 
-    fn read_status(&mut self) -> ClusterStatus {
+    pub fn report_etcd(&self) -> EtcdReport {
         let has_quorum = self.has_quorum();
         let describe = |member: &Member| MemberReport {
             name: member.name.clone(),
@@ -85,9 +85,12 @@ impl World {
             },
             revision: None,
         };
-        let etcd = Some(EtcdReport::new(self.members.iter().map(describe).collect(), true));
-        let mut seen = ClusterObservation { etcd, ..ClusterObservation::default() };
-        if has_quorum {
+        EtcdReport::new(self.members.iter().map(describe).collect(), true)
+    }
+
+    fn read_status(&mut self) -> ClusterStatus {
+        let mut seen = ClusterObservation { etcd: Some(self.report_etcd()), ..ClusterObservation::default() };
+        if self.has_quorum() {
             let records = self.records.lock().nodes();
             seen.records = records.into_iter().filter(|it| it.enrolled).map(|it| it.record).collect();
             (seen.nodes, seen.upgrade) =

@@ -16,6 +16,7 @@ use model::slots::{ActiveRelease, CheckedBy, ReleaseLocation, SlotState, Slots};
 use model::token::NodeRole;
 use model::upgrade::os_image::RunningOsImage;
 use model::upgrade::status::{ReleaseStatus, UpgradeProgress};
+use model::upgrade::trial::TrialOutcome;
 use protocol::enrolment::admission_transaction::{AdmissionTransaction, ApiRequest};
 
 use crate::trials::Watch;
@@ -91,6 +92,8 @@ pub struct Memory {
     pub decision: Option<(u64, UpgradeObject)>,
     pub watch: Option<Watch>,
     pub change: Option<Change>,
+    /// By the uptime.
+    pub return_waits_since: Option<u64>,
     pub admission: Option<(AdmissionTransaction, ApiRequest)>,
 }
 
@@ -99,6 +102,8 @@ pub struct Change {
     pub overlay: Overlay,
     pub harm: Option<Harm>,
     pub watch: Option<Watch>,
+    /// The outcome of its trial, while the return waits.
+    pub failure: Option<TrialOutcome>,
 }
 
 #[derive(Default)]

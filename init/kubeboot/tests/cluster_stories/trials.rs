@@ -9,11 +9,11 @@ use model::facts::DiskSpace;
 use model::health::HealthCheckResult;
 use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, list_boot_candidates, list_committed_releases};
 use model::upgrade::surroundings::{Disturbance, Surroundings};
-use model::upgrade::trial::{Crash, Observation, Trial, TrialOutcome};
+use model::upgrade::trial::{Crash, MAX_QUORUM_WAIT, Observation, Trial, TrialOutcome};
 use model::upgrade::{SupervisorTask, UpgradeOptions, choose_task};
 
-use crate::machine::{Harm, find_release_harm};
-use crate::world::{Gap, Reached, World};
+use crate::machine::{Change, Harm, Machine, find_release_harm};
+use crate::world::{Reached, World};
 
 /// Short times keep the stories short.
 pub const OPTIONS: UpgradeOptions = UpgradeOptions { hold: 10, timeout: 60, ..UpgradeOptions::DEFAULT };
@@ -46,7 +46,7 @@ impl World {
         self.machines[index].status.progress.activity = activity.map(str::to_owned);
         let memory = &mut self.machines[index].memory;
         (memory.restarting_for, memory.has_registered, memory.controls_leases) = (rounds, false, false);
-        (memory.view, memory.hindrance, memory.decision) = (None, None, None);
+        (memory.view, memory.hindrance, memory.decision, memory.return_waits_since) = (None, None, None, None);
         (memory.is_agent_due, memory.is_supervisor_due, self.is_active) = (true, true, true);
     }
 
@@ -72,9 +72,22 @@ impl World {
         }
     }
 
-    fn check_return(&mut self, index: usize) {
-        let holds = !self.is_needed_for_quorum(index) || self.note_gap(index, Gap::ReturnTakesQuorum);
-        self.ensure(holds, "no return from a trial takes etcd's quorum away");
+    /// Returns whether a return has to wait, as in `await_spare_vote`.
+    ///
+    /// A return that has waited in vain does take the quorum away, while its etcd restarts: the missing member may be
+    /// lost, and what has failed its trial must not stay for ever.
+    fn delay_return(&mut self, index: usize) -> bool {
+        let is_needed = self.report_etcd().needs_member(&self.machines[index].record.name);
+        let Machine { memory, surroundings, .. } = &mut self.machines[index];
+        let since = memory.return_waits_since.take().unwrap_or(surroundings.uptime);
+        let is_over = surroundings.uptime - since >= MAX_QUORUM_WAIT.as_secs();
+        if is_needed && !is_over {
+            (memory.return_waits_since, self.is_active) = (Some(since), true);
+            return true;
+        }
+        let holds = is_over || !self.is_needed_for_quorum(index);
+        self.ensure(holds, "no return from a trial takes etcd's quorum away before it has waited");
+        false
     }
 
     pub fn record_event(&mut self, index: usize, slot: Slot, event: SlotEvent, reason: &str) {
@@ -122,9 +135,10 @@ impl World {
             None => machine.memory.is_supervisor_due = false,
             Some(SupervisorTask::Return(slot)) => {
                 let (location, reboots) = (list_committed_releases(table)[0].0, table.slots[&slot].options.reboot);
-                self.note(index, format!("returns to {location}"));
-                self.check_return(index);
-                self.swap_release(index, location, reboots);
+                if table.state(slot) == Some(SlotState::Condemned) || !self.delay_return(index) {
+                    self.note(index, format!("returns to {location}"));
+                    self.swap_release(index, location, reboots);
+                }
             }
             Some(SupervisorTask::BeginTrial(slot)) => self.begin_trial(index, slot),
             Some(SupervisorTask::JudgeTrial(slot)) => self.judge_release(index, slot, None),
@@ -189,7 +203,7 @@ impl World {
     pub fn reconfigure(&mut self, index: usize) {
         let Some(mut change) = self.machines[index].memory.change.take() else { return };
         let outcome = match &mut change.watch {
-            Some(watch) => self.observe_machine(index, watch),
+            Some(watch) => change.failure.take().or_else(|| self.observe_machine(index, watch)),
             // An API server that is down takes nothing from the others.
             None if self.machines[index].status.is_settled() && (!self.has_api(index) || self.may_stop(index)) => {
                 self.note(index, "begins the trial of the settings");
@@ -211,9 +225,11 @@ impl World {
                 machine.settings.conclude(StepProgress::Done);
                 machine.memory.is_agent_due = true;
             }
+            Some(failure) if self.delay_return(index) => {
+                self.machines[index].memory.change = Some(Change { failure: Some(failure), ..change });
+            }
             Some(TrialOutcome::Failed(Failure { reason, .. }) | TrialOutcome::Unclear { reason, .. }) => {
                 self.note(index, format!("goes back to its last good settings: {reason}"));
-                self.check_return(index);
                 self.restart_programs(index, Some("going back"));
                 self.machines[index].memory.harm = None;
                 self.machines[index].settings.conclude(StepProgress::Failed(reason));

@@ -44,14 +44,6 @@ pub enum Reached {
     SnapshotRestored,
     QuorumRecovered,
     RolloutBlocked,
-    Gap(Gap),
-}
-
-/// A situation in which kubeboot does not keep its promises yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Gap {
-    /// The return from a trial restarts a working etcd member without asking whether the others can do without it.
-    ReturnTakesQuorum,
 }
 
 #[derive(Default)]
@@ -74,7 +66,6 @@ impl fmt::Display for Story {
 pub struct World {
     pub story: Story,
     random_state: u64,
-    is_strict: bool,
     elapsed: u64,
     /// Whether anything has happened in this round, or waits only for time to pass.
     pub is_active: bool,
@@ -97,18 +88,17 @@ pub struct World {
     pub records: Arc<Records>,
     pub snapshot: Option<(Rc<UpgradeObject>, Vec<ClusterNode>, FakeApi)>,
     pub removal: Option<Removal>,
-    /// The good releases that have a verdict on some machine, by an admin's rollback or by a gap.
+    /// The good releases that have a verdict on some machine, by an admin's rollback or after a restore.
     pub withdrawn: Vec<Digest>,
 }
 
 impl World {
-    pub fn new(seed: u64, is_strict: bool) -> Self {
+    pub fn new(seed: u64) -> Self {
         let max_unavailable = 1 + seed as usize % 2;
         let data = [("max-unavailable".to_owned(), max_unavailable.to_string())].into();
         let mut world = World {
             story: Story { seed, ..Story::default() },
             random_state: seed,
-            is_strict,
             elapsed: 0,
             is_active: false,
             next_event_in: None,
@@ -159,13 +149,6 @@ impl World {
             self.note_by("BROKEN".to_owned(), promise);
             self.story.broken = Some(promise);
         }
-    }
-
-    /// Returns whether the gap excuses a broken promise.
-    pub fn note_gap(&mut self, index: usize, gap: Gap) -> bool {
-        self.note(index, format!("meets the gap {gap:?}"));
-        self.reach(Reached::Gap(gap));
-        !self.is_strict
     }
 
     pub fn read_clock(&self, index: usize) -> UnixSeconds {

@@ -92,6 +92,13 @@ impl EtcdReport {
         self.list_working_members().next().is_none()
     }
 
+    /// Whether the quorum exists, and would end without this member. Fewer than three voters lose it at every restart.
+    pub fn needs_member(&self, name: &str) -> bool {
+        let voters = self.members.iter().filter(|member| member.voter).count();
+        let working: Vec<_> = self.members.iter().filter(|it| it.voter && it.health == MemberHealth::Healthy).collect();
+        voters >= 3 && working.len() == voters / 2 + 1 && working.iter().any(|member| member.name == name)
+    }
+
     /// Lists the voters that do not contribute to a quorum.
     pub fn list_lost_members(&self) -> impl Iterator<Item = &MemberReport> {
         self.members.iter().filter(|member| member.voter && member.health != MemberHealth::Healthy)
@@ -159,6 +166,14 @@ impl EtcdReport {
 mod tests {
     use crate::etcd::quorum::MemberHealth::{Healthy, NoLeader, NotServing, Recovered, Unreachable};
     use crate::etcd::quorum::*;
+
+    #[test]
+    fn member_is_needed_only_if_it_works_and_no_vote_is_spare() {
+        let is_needed = |health: &[MemberHealth]| EtcdReport::sample(health).needs_member("cp-1");
+        assert!(is_needed(&[Healthy, Healthy, Unreachable]));
+        assert!(!is_needed(&[NotServing, Healthy, Healthy]) && !is_needed(&[NoLeader, Unreachable, Unreachable]));
+        assert!(!is_needed(&[Healthy; 3]) && !is_needed(&[Healthy; 2]) && !is_needed(&[Healthy]));
+    }
 
     #[test]
     fn lost_member_is_named_and_is_no_outage() {

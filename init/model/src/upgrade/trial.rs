@@ -12,6 +12,9 @@ use crate::upgrade::surroundings::Disturbance;
 /// This many crashes of one program fail a trial before its timeout. Programs that wait for each other may exit once
 /// or twice while a node starts.
 pub const MAX_CRASHES: u32 = 3;
+/// How long the return from a trial waits while etcd needs this member's vote. The missing member may be lost, and what
+/// has failed its trial must not stay for ever.
+pub const MAX_QUORUM_WAIT: Duration = Duration::from_secs(300);
 /// A trial that is disturbed, or that keeps making progress, ends after this many times its timeout.
 const MAX_TIMEOUTS: u32 = 3;
 

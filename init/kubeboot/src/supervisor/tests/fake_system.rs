@@ -287,6 +287,10 @@ impl TrialSystem for FakeSystem {
         false
     }
 
+    fn is_needed_for_quorum(&self) -> bool {
+        self.find_fault() == Some(Fault::OtherControlPlaneAway)
+    }
+
     fn reboot(&self) -> Result<(), HostError> {
         self.actions.borrow_mut().push("reboot");
         self.is_rebooting.set(true);

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use model::check::{CheckId, FailureCause};
 use model::settings::Role;
-use model::slots::{Slot, SlotEvent};
+use model::slots::{Slot, SlotEvent, SlotState};
 use model::upgrade::UpgradeOptions;
 use model::upgrade::os_image::BootEntry;
 use model::upgrade::surroundings::Disturbance;
@@ -267,6 +267,22 @@ fn return_that_keeps_failing_ends_in_a_reboot() {
     let node = upgrade(LIVE, |_| Some(Fault::SwapStep));
     assert_outcome(&node, "trial suspect condemned", "the swap fails");
     assert_eq!(node.list_actions(), format!("{}reboot", "swap ".repeat(3 + 4)));
+}
+
+#[test]
+fn return_waits_for_a_missing_member_of_etcd_for_five_minutes_at_most() {
+    for (back_at, returns_at) in [(100, 100), (u64::MAX, 2 + 300)] {
+        let node = request(Role::Init, LIVE);
+        let root = node.machine.root.clone();
+        let script = move |at: &Moment| match slot_table::read_slots(&root).unwrap().state(Slot::A) {
+            Some(SlotState::Trial) => Some(Fault::Crash("containerd")),
+            Some(SlotState::Suspect) if at.second < back_at => Some(Fault::OtherControlPlaneAway),
+            _ => None,
+        };
+        node.supervise(script).unwrap();
+        assert_outcome(&node, "trial suspect condemned", "containerd keeps failing after 2 s: panic");
+        assert_eq!(node.second.get(), returns_at + 60, "the committed release has its hold after the return");
+    }
 }
 
 #[test]
