@@ -152,6 +152,11 @@ impl UpgradeObject {
 
     /// A restored etcd brings back leases that were used long ago, and perhaps the upgrade that the admin has fled.
     pub fn forget_restored_rollout(&mut self, now: UnixSeconds) {
+        // Once a fast clock has written a number, the later ones only count up, as did those that the restore has lost.
+        if let Some(last) = self.state.history.last_mut() {
+            let seconds = now.abs_diff(last.time).saturating_add(1);
+            last.number = last.number.saturating_add(seconds.saturating_mul(1000));
+        }
         self.state.leases.clear();
         self.state.other_rollouts.clear();
         self.state.budgets = None;

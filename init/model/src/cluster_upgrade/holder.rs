@@ -16,18 +16,21 @@ pub fn judge_step(rollout: &Rollout, lease: &UpgradeLease, status: &ReleaseStatu
         let is_upgrading = leaves.is_some_and(|slot| status.table.slots[&slot].state.is_upgrading());
         return (!is_upgrading).then_some(StepProgress::Working(activity));
     }
-    let attempt = status.table.slots.values().find(|content| content.options.lease == Some(lease.number));
+    let mut attempts = status.table.slots.values().filter(|content| content.options.lease == Some(lease.number));
     let conclude =
         |problem: &Option<String>| problem.as_deref().map(limit_text).map_or(StepProgress::Done, StepProgress::Failed);
     match (lease.step, status.find_minor_upgrade()) {
         (NodeStep::Install, _) if status.runs(rollout.version(), rollout.digest) => Some(StepProgress::Done),
-        (NodeStep::Install, _) => attempt.map(|content| match content.state {
-            SlotState::Condemned => StepProgress::Condemned(content.reason.clone()),
-            _ => StepProgress::Failed(content.reason.clone()),
-        }),
+        // A restored etcd may repeat the number of a lease for another file.
+        (NodeStep::Install, _) => {
+            attempts.find(|content| content.digest == rollout.digest).map(|content| match content.state {
+                SlotState::Condemned => StepProgress::Condemned(content.reason.clone()),
+                _ => StepProgress::Failed(content.reason.clone()),
+            })
+        }
         (NodeStep::Configure, _) => None,
         (NodeStep::RollBack, _) => leaves.is_none().then(|| conclude(&status.progress.recovery_problem)),
-        (_, Some(minor)) if attempt.is_some() => Some(conclude(&minor.problem)),
+        (_, Some(minor)) if attempts.next().is_some() => Some(conclude(&minor.problem)),
         (NodeStep::Finish, Some(minor)) if !minor.has_finish_passed => None,
         (NodeStep::UpgradeKubelet, Some(_)) => None,
         (NodeStep::Finish | NodeStep::UpgradeKubelet, _) => Some(StepProgress::Done),
