@@ -29,6 +29,9 @@ pub enum Disturbance {
     /// A kubelet registers its Node only when it starts.
     #[error("the Node was deleted")]
     NodeDeleted,
+    /// Only a trial notices it, by the time between two observations.
+    #[error("the machine stood still for {0} s")]
+    Paused(u64),
 }
 
 const MAX_IO_PRESSURE: f32 = 30.0;
@@ -55,7 +58,7 @@ impl Disturbance {
         match self {
             // A `kubeboot boot` that crashes configures no network, so a cluster out of reach must not excuse it.
             Disturbance::ClusterAway(_) => !matches!(program, "kubeboot" | "containerd"),
-            Disturbance::NodeDeleted => false,
+            Disturbance::NodeDeleted | Disturbance::Paused(_) => false,
             Disturbance::DiskFull(_) | Disturbance::DiskSlow | Disturbance::ClockSet(_) => true,
         }
     }

@@ -22,6 +22,10 @@ const MAX_TIMEOUTS: u32 = 3;
 const COMPARISON_GRACE: Duration = Duration::from_secs(60);
 /// How long a healthy node may take to put a setting into effect. The API server asks an issuer every 10 s.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
+/// A longer time between two observations shows that the machine was paused. Its Node is then no longer Ready.
+const MAX_INTERVAL: Duration = Duration::from_secs(45);
+/// The same for the first observation, which includes the swap.
+const MAX_FIRST_INTERVAL: Duration = Duration::from_secs(240);
 
 /// What was seen at one moment of a trial.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,6 +69,8 @@ pub struct Trial {
     /// From this time on, a failing check fails the trial. Disturbances and progress postpone it.
     deadline: Duration,
     last_observation: Duration,
+    /// A longer time until the next observation is a pause.
+    max_interval: Duration,
     passing_since: Option<Duration>,
     lacks_effect_since: Option<Duration>,
     /// None if progress gives no more time.
@@ -108,6 +114,7 @@ impl Trial {
             timeout,
             deadline: timeout,
             last_observation: Duration::ZERO,
+            max_interval: MAX_FIRST_INTERVAL,
             passing_since: None,
             lacks_effect_since: None,
             progress: options.follows_progress().then(Progress::default),
@@ -135,7 +142,13 @@ impl Trial {
     /// Takes the next observation, and returns the outcome if the trial ends with it.
     pub fn judge(&mut self, now: Duration, seen: &Observation) -> Option<TrialOutcome> {
         let interval = now.saturating_sub(std::mem::replace(&mut self.last_observation, now));
-        if let Some(disturbance) = &seen.disturbance {
+        let pause = (interval > self.max_interval).then_some(Disturbance::Paused(interval.as_secs()));
+        // Checks that hang make every observation slow, and must not earn time again and again.
+        self.max_interval = MAX_INTERVAL.max(interval.min(MAX_FIRST_INTERVAL) * 2);
+        if pause.is_some() {
+            (self.passing_since, self.lacks_effect_since) = (None, None);
+        }
+        if let Some(disturbance) = seen.disturbance.as_ref().or(pause.as_ref()) {
             // Programs back off while they fail, so they need time after even a short disturbance.
             self.deadline = (self.deadline + interval).max(now + self.timeout / 2);
             self.last_disturbance = Some(disturbance.clone());
@@ -346,6 +359,27 @@ mod tests {
             run_trial(|_| observe(true, Some("flanneld"), disturb(0))),
             (TrialOutcome::Unclear { is_cut_off: true, .. }, 240)
         ));
+    }
+
+    /// Observes at these seconds. The checks fail in `failing`.
+    fn run_at(mut seconds: impl Iterator<Item = u64>, failing: std::ops::Range<u64>) -> Option<(TrialOutcome, u64)> {
+        let mut trial = Trial::new(&UpgradeOptions::DEFAULT);
+        seconds.find_map(|second| {
+            let seen = observe(failing.contains(&second), None, None);
+            Some((trial.judge(Duration::from_secs(second), &seen)?, second))
+        })
+    }
+
+    #[test]
+    fn pause_of_the_machine_counts_neither_for_the_timeout_nor_for_the_hold() {
+        assert!(matches!(run_at((0..10).chain(300..900), 300..330), Some((TrialOutcome::Passed(_), 390))));
+        assert!(matches!(run_at((0..10).chain(300..900), 900..901), Some((TrialOutcome::Passed(_), 360))));
+        assert!(matches!(run_at((0..10).chain([9000]), 9000..9030), Some((TrialOutcome::Unclear { .. }, _))));
+    }
+
+    #[test]
+    fn observations_that_are_all_slow_are_no_pause() {
+        assert_eq!(run_at((60..900).step_by(60), 0..900), Some((time_out(CheckId::Dns, 240), 240)));
     }
 
     #[test]
