@@ -304,10 +304,7 @@ impl World {
             return false;
         }
         let record = self.open_store().find_node(name).expect("a valid record").map(|object| object.record);
-        let peer_url =
-            record.as_ref().filter(|it| it.role == NodeRole::ControlPlane).map(|it| format_peer_url(it.address));
-        let is_unstarted = |it: &Member| !it.has_started() && it.peer_urls.first() == peer_url.as_ref();
-        let member = self.members.iter().find(|it| it.name == name || is_unstarted(it)).map(|it| it.id);
+        let member = self.find_member(name, record.as_ref());
         let healthy: Vec<u64> = self.members.iter().filter(|it| self.is_member_working(it)).map(|it| it.id).collect();
         let facts = RemovalFacts {
             name: name.to_owned(),
@@ -332,6 +329,12 @@ impl World {
             }
         }
         self.removal.is_some()
+    }
+
+    fn find_member(&self, name: &str, record: Option<&NodeRecord>) -> Option<u64> {
+        let peer_url = record.filter(|it| it.role == NodeRole::ControlPlane).map(|it| format_peer_url(it.address));
+        let is_unstarted = |it: &Member| !it.has_started() && it.peer_urls.first() == peer_url.as_ref();
+        self.members.iter().find(|it| it.name == name || is_unstarted(it)).map(|it| it.id)
     }
 
     fn list_removed_machines(&mut self, facts: &RemovalFacts) -> impl Iterator<Item = &mut Machine> {
@@ -361,7 +364,9 @@ impl World {
                 self.list_removed_machines(&facts).for_each(|machine| machine.surroundings.is_gone = true);
                 self.delete_node(&facts.name);
             }
-            (RemovalStep::DeleteRecord, _) => {
+            (RemovalStep::DeleteRecord, record) => {
+                let late = self.find_member(&facts.name, record.as_ref());
+                self.members.retain(|member| Some(member.id) != late || !member.is_learner);
                 self.open_store().delete_node(&facts.name).expect("an answer");
                 self.has_news = true;
             }

@@ -375,8 +375,11 @@ impl AdminRequest {
                 None => Ok(()),
             },
             AdminRequest::NodeRemove { name, drain_timeout } => match (find_rfc1123_problem(name), drain_timeout) {
-                (Some(_), _) => reject("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"),
-                (None, Some(seconds)) if !(1..=MAX_DRAIN_TIMEOUT).contains(seconds) => reject(
+                // A member of etcd that has never started has only its address.
+                (Some(_), _) if name.parse::<std::net::IpAddr>().is_err() => {
+                    reject("this is not a valid node name".to_owned(), "take it from: kubectl get nodes")
+                }
+                (_, Some(seconds)) if !(1..=MAX_DRAIN_TIMEOUT).contains(seconds) => reject(
                     format!("pods have 1 to {MAX_DRAIN_TIMEOUT} s to move"),
                     "give another --drain-timeout, or --without-drain.",
                 ),

@@ -4,6 +4,7 @@ pub(super) mod draining;
 #[cfg(test)]
 mod real;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,7 +86,7 @@ impl ClusterNodeRemoval {
     /// # Errors
     /// The name is invalid, this machine is no control plane, or the API server or etcd does not answer.
     pub fn load(root: &SystemRoot, name: &str) -> Result<Self, HostError> {
-        if let Some(problem) = find_rfc1123_problem(name) {
+        if let Some(problem) = find_rfc1123_problem(name).filter(|_| name.parse::<IpAddr>().is_err()) {
             return Err(HostError::unexpected(format!("{name:?} is not a valid node name: {problem}")));
         }
         let this_node = ThisNode::load(root)?;
@@ -118,6 +119,18 @@ impl ClusterNodeRemoval {
         std::iter::once(own)
             .chain(known.into_iter().map(|server| self.this_node.api_client_at(&self.root, server)))
             .collect()
+    }
+
+    /// A control plane that was joining may have added its member since the facts were read. Until that has started,
+    /// only the record says whose it is.
+    fn remove_late_member(&self) -> Result<(), HostError> {
+        let Some(record) = self.facts.record.as_ref().filter(|it| it.role == NodeRole::ControlPlane) else {
+            return Ok(());
+        };
+        let (member, quorum) = check_etcd_removal(&self.root, &self.etcd_urls, &record.name, Some(record))?;
+        let Some(id) = member else { return Ok(()) };
+        quorum.map_err(|reason| HostError::unexpected(format!("etcd would lose its quorum: {reason}")))?;
+        etcd::connect_to_healthy_member(&self.root, &self.etcd_urls)?.0.remove_member(id)
     }
 
     fn drain_pods(&self, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError> {
@@ -157,7 +170,10 @@ impl NodeRemoval for ClusterNodeRemoval {
                 }
             }
             RemovalStep::DeleteNode => _ = self.api.delete(&node).map_err(HostError::from)?,
-            RemovalStep::DeleteRecord => _ = self.store.delete_node(&self.facts.name)?,
+            RemovalStep::DeleteRecord => {
+                self.remove_late_member()?;
+                self.store.delete_node(&self.facts.name)?;
+            }
         }
         Ok(())
     }
@@ -218,9 +234,14 @@ fn check_etcd_removal(
 }
 
 /// A member that has not started yet has no name and is recognized by its address. That in a worker's record does not
-/// count, because a control plane that is joining etcd may have taken it.
+/// count, because a control plane that is joining etcd may have taken it. Without a record, `status` calls the member
+/// by its address, so that is accepted as a name.
 fn find_etcd_member<'a>(members: &'a [Member], name: &str, record: Option<&NodeRecord>) -> Option<&'a Member> {
-    let peer_url = record.filter(|it| it.role == NodeRole::ControlPlane).map(|it| etcd::format_peer_url(it.address));
+    let address = match record {
+        Some(record) => (record.role == NodeRole::ControlPlane).then_some(record.address),
+        None => name.parse().ok(),
+    };
+    let peer_url = address.map(etcd::format_peer_url);
     let is_unstarted = |member: &Member| {
         !member.has_started() && peer_url.as_ref().is_some_and(|peer_url| member.peer_urls.contains(peer_url))
     };
@@ -241,5 +262,17 @@ mod tests {
             find_etcd_member(&members, "old", Some(&record)).map(|member| member.id)
         };
         assert_eq!([NodeRole::Worker, NodeRole::ControlPlane].map(find), [None, Some(7)]);
+    }
+
+    #[test]
+    fn address_names_a_member_only_until_it_has_started() {
+        for address in ["192.0.2.21", "2001:db8::21"] {
+            let find = |name: &str| {
+                let (name, peer_urls) = (name.to_owned(), vec![etcd::format_peer_url(address.parse().unwrap())]);
+                let members = [Member { id: 7, name, peer_urls, client_urls: Vec::new(), is_learner: true }];
+                find_etcd_member(&members, address, None).map(|member| member.id)
+            };
+            assert_eq!(["", "cp-2"].map(find), [Some(7), None]);
+        }
     }
 }
