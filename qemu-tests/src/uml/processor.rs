@@ -80,19 +80,52 @@ impl Drop for ReservedProcessor {
 fn change_machines(change: impl FnOnce(&mut Vec<(Pid, Load)>)) -> Result<()> {
     let mut machines = MACHINES.lock().unwrap_or_else(PoisonError::into_inner);
     change(&mut machines);
+    spread_machines(&machines.iter().map(|(kernel, load)| (*kernel, *load as u64)).collect::<Vec<_>>())
+}
+
+fn spread_machines(machines: &[(Pid, u64)]) -> Result<()> {
     let allowed = sched_getaffinity(Pid::from_raw(0)).context("can't read which processors may be used")?;
     let usable: Vec<usize> = (0..CpuSet::count()).filter(|number| allowed.is_set(*number).unwrap_or(false)).collect();
-    assign_processors(&machines, &usable).into_iter().try_for_each(|(kernel, number)| move_session(kernel, number))
+    assign_processors(machines, &usable).into_iter().try_for_each(|(kernel, number)| move_session(kernel, number))
+}
+
+/// Spreads the machines by what they have needed lately, in place of their roles. An idle control plane with every add-on
+/// needs a third of a processor, so one that boots beside another starves both, while a third one has time to spare.
+#[derive(Default)]
+pub struct DemandBalancer {
+    /// For each process, the nanoseconds in which it has run or waited for a processor.
+    demands: BTreeMap<Pid, u64>,
+}
+
+impl DemandBalancer {
+    /// Moves the machines by their demand since the last call.
+    ///
+    /// # Errors
+    /// The host refuses to move a process.
+    pub fn spread(&mut self) -> Result<()> {
+        let machines = MACHINES.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = std::mem::take(&mut self.demands);
+        let mut loads: BTreeMap<Pid, u64> = machines.iter().map(|(kernel, load)| (*kernel, *load as u64)).collect();
+        for process in list_ids("/proc") {
+            let Some(load) = getsid(Some(process)).ok().and_then(|kernel| loads.get_mut(&kernel)) else { continue };
+            // See sched-stats in the kernel's documentation. A process that has ended adds nothing.
+            let statistics = fs::read_to_string(format!("/proc/{process}/schedstat")).unwrap_or_default();
+            let demand: u64 = statistics.split(' ').take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
+            *load += demand.saturating_sub(earlier.get(&process).copied().unwrap_or(0));
+            self.demands.insert(process, demand);
+        }
+        spread_machines(&loads.into_iter().collect::<Vec<_>>())
+    }
 }
 
 /// Gives each machine the processor with the least load so far, the heaviest machines first.
-fn assign_processors(machines: &[(Pid, Load)], usable: &[usize]) -> BTreeMap<Pid, usize> {
+fn assign_processors(machines: &[(Pid, u64)], usable: &[usize]) -> BTreeMap<Pid, usize> {
     let mut machines = machines.to_vec();
     machines.sort_by_key(|(_, load)| Reverse(*load));
-    let mut totals: BTreeMap<usize, u32> = usable.iter().map(|number| (*number, 0)).collect();
-    let assign = |(kernel, load): (Pid, Load)| {
+    let mut totals: BTreeMap<usize, u64> = usable.iter().map(|number| (*number, 0)).collect();
+    let assign = |(kernel, load): (Pid, u64)| {
         let (number, total) = totals.iter_mut().min_by_key(|(_, total)| **total)?;
-        *total += load as u32;
+        *total += load;
         Some((kernel, *number))
     };
     machines.into_iter().filter_map(assign).collect()
@@ -126,7 +159,7 @@ mod tests {
     use super::*;
 
     fn assign(loads: &[Load], usable: &[usize]) -> Vec<usize> {
-        let machines: Vec<_> = (1..).map(Pid::from_raw).zip(loads.iter().copied()).collect();
+        let machines: Vec<_> = (1..).map(Pid::from_raw).zip(loads.iter().map(|load| *load as u64)).collect();
         assign_processors(&machines, usable).into_values().collect()
     }
 

@@ -18,6 +18,7 @@ use super::promises::{guards, healing, status};
 use super::story::{Step, Story};
 use super::timeline::{Promise, Tally};
 use crate::scenario::{READY_TIMEOUT, TestEnvironment};
+use crate::uml::processor::DemandBalancer;
 
 /// The machines with which each story begins, at least.
 pub(super) const ROLES: [(NodeRole, usize); 2] = [(NodeRole::ControlPlane, 3), (NodeRole::Worker, 1)];
@@ -31,7 +32,11 @@ pub(super) fn play_stories(
     thread::scope(|scope| {
         let player = scope.spawn(|| play_on(cluster, stories));
         // Machines end with the thread that has started them, so this one starts them all.
-        while !player.is_finished() {
+        let mut balancer = DemandBalancer::default();
+        for turn in (0_u64..).take_while(|_| !player.is_finished()) {
+            if let Some(Err(error)) = turn.is_multiple_of(4).then(|| balancer.spread()) {
+                cluster.timeline.note(format!("the machines stay on their processors: {error:#}"));
+            }
             if let Err(error) = cluster.play_firmware() {
                 cluster.timeline.note(format!("a machine does not start: {error:#}"));
             }
