@@ -53,7 +53,7 @@ pub struct ObservedPod {
     pub waiting_reason: Option<String>,
     /// The first container that the API reports as running although it has not started since this boot.
     pub stopped_container: Option<String>,
-    /// When a container that has restarted several times last ended, unless a boot was the cause.
+    /// When a container that has restarted several times last ended, unless a boot or a swap was the cause.
     pub repeated_exit: Option<UnixSeconds>,
 }
 
@@ -97,10 +97,12 @@ fn observe_pod(pod: &Pod, started_containers: &BTreeSet<String>) -> ObservedPod 
     let containers = || status.init_container_statuses.iter().chain(&status.container_statuses);
     let has_started =
         |it: &ContainerStatus| it.container_id.split_once("://").is_some_and(|(_, id)| started_containers.contains(id));
+    let is_addon = spec.node_selector.contains_key(crate::settings::addons::NODE_LABEL);
+    // Every swap asks the add-ons' programs to end, and they succeed only when they are asked.
     let exits = containers()
         .filter(|it| it.restart_count > 1)
         .map(|it| &it.last_state.terminated)
-        .filter(|exit| exit.reason != "Unknown");
+        .filter(|exit| !(exit.reason == "Unknown" || (is_addon && exit.reason == "Completed")));
     ObservedPod {
         name: metadata.name.clone(),
         workload: match metadata.generate_name.trim_end_matches('-') {
@@ -110,7 +112,7 @@ fn observe_pod(pod: &Pod, started_containers: &BTreeSet<String>) -> ObservedPod 
         address: status.pod_ip.parse().ok(),
         is_mirror: pod.is_mirror(),
         is_dns: metadata.find_label("k8s-app") == Some("kube-dns"),
-        is_addon: spec.node_selector.contains_key(crate::settings::addons::NODE_LABEL),
+        is_addon,
         ready: status.conditions.iter().any(|it| it.r#type == "Ready" && it.is_true()),
         finished: pod.has_ended() || metadata.deletion_timestamp.is_some(),
         phase: status.phase.clone(),

@@ -223,6 +223,21 @@ mod tests {
     }
 
     #[test]
+    fn addon_that_swaps_have_restarted_is_in_no_crash_loop() {
+        let passes = |label: &str, reason: &str| {
+            let last = json!({"terminated": {"reason": reason, "finishedAt": "1970-01-02T00:00:00Z"}});
+            let containers = json!([{"restartCount": 2, "lastState": last}]);
+            let status = json!({"conditions": [{"type": "Ready", "status": "True"}], "containerStatuses": containers});
+            let pod: Pod =
+                serde_json::from_value(json!({"spec": {"nodeSelector": {label: ""}}, "status": status})).unwrap();
+            check_workloads(&observe_pods(&[pod], &BTreeSet::new()), Some(86_420))[0].pass
+        };
+        let addon = crate::settings::addons::NODE_LABEL;
+        assert!(passes(addon, "Completed"));
+        assert!(!passes(addon, "Error") && !passes("other", "Completed"));
+    }
+
+    #[test]
     fn check_without_a_result_fails() {
         assert_eq!(find_failures(&[CheckId::NewPod].into(), &[])[0].observed, NOT_CHECKED);
     }
