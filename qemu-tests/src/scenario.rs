@@ -188,25 +188,33 @@ impl<'a> TestEnvironment<'a> {
         Ok(Volume::read_only(volumes::create_image_volume(&self.folder, &[oci::build_busybox_archive()?])?))
     }
 
-    /// Copies the disk of a machine that has bootstrapped a cluster, was Ready, and was shut down cleanly. The first
-    /// call creates that machine.
+    /// Creates the disk of a machine that has bootstrapped a cluster just now, was Ready, and was shut down cleanly.
+    ///
+    /// # Errors
+    /// The cluster can't be bootstrapped.
+    pub fn create_bootstrapped_disk(&mut self) -> Result<PathBuf> {
+        let disk = self.create_disk()?;
+        let mut spec = self.build_init_spec(&disk);
+        spec.volumes.push(self.create_image_volume()?);
+        let machine = self.start_machine(spec)?;
+        let mut founder = self.await_ready(machine)?;
+        founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
+        // These add-ons are applied only after Ready, and their first pods create folders in kubeboot's state.
+        for name in ["kube-network-policies", "volume-provisioner"] {
+            let query = ["get", "daemonset", name, "-n", "kube-system", "-o", "jsonpath={.status.numberReady}"];
+            founder.kubectl.wait_for_output(&format!("{name} to run"), READY_TIMEOUT, &query, |it| it == "1")?;
+        }
+        stop_machine(&mut *founder.machine)?;
+        Ok(disk)
+    }
+
+    /// Copies such a disk, which the first call of a run creates. Its cluster may be hours old.
     ///
     /// # Errors
     /// The cluster can't be bootstrapped.
     pub fn copy_bootstrapped_disk(&mut self) -> Result<PathBuf> {
         let bootstrapped = self.lab.bootstrapped_disk(|target| {
-            let disk = self.create_disk()?;
-            let mut spec = self.build_init_spec(&disk);
-            spec.volumes.push(self.create_image_volume()?);
-            let machine = self.start_machine(spec)?;
-            let mut founder = self.await_ready(machine)?;
-            founder.kubectl.wait_for_pods("kube-system", READY_TIMEOUT)?;
-            // These add-ons are applied only after Ready, and their first pods create folders in kubeboot's state.
-            for name in ["kube-network-policies", "volume-provisioner"] {
-                let query = ["get", "daemonset", name, "-n", "kube-system", "-o", "jsonpath={.status.numberReady}"];
-                founder.kubectl.wait_for_output(&format!("{name} to run"), READY_TIMEOUT, &query, |it| it == "1")?;
-            }
-            stop_machine(&mut *founder.machine)?;
+            let disk = self.create_bootstrapped_disk()?;
             fs::rename(&disk, target).with_context(|| format!("can't rename {}", disk.display()))
         })?;
         let disk = self.folder.join("bootstrapped.raw");

@@ -21,7 +21,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "The second and the tenth boot change nothing but the boot counter",
         requirements: ONE_MACHINE,
-        schedule: Schedule::Extra(6),
+        schedule: Schedule::Extra(8),
         run: check_ten_boots,
     },
     Scenario {
@@ -36,7 +36,8 @@ pub const SCENARIOS: &[Scenario] = &[
 type FileDigests = BTreeMap<String, String>;
 
 fn check_ten_boots(env: &mut TestEnvironment) -> Result<()> {
-    let disk = env.copy_bootstrapped_disk()?;
+    // The shared disk may be an hour old, and its agent would then take the first scheduled snapshot of etcd.
+    let disk = env.create_bootstrapped_disk()?;
     let (boot_count, before) = (read_boot_count(&disk)?, read_state_digests(&disk)?);
     ensure!(boot_count == 1, "after the first boot, the boot counter is {boot_count}, expected 1");
     let mut second = env.bootstrap_cluster(&disk)?;
