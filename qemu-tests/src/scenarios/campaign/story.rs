@@ -117,10 +117,10 @@ impl Iterator for DrawnStories {
     fn next(&mut self) -> Option<Story> {
         let random = &mut self.random;
         let mut events = Vec::new();
-        for _ in 0..random.choose(&[1, 1, 2]) {
+        for _ in 0..random.choose(&[1, 2, 2]) {
             events.push(self.admin_events.draw(random, ADMIN_EVENTS.iter())?);
         }
-        for _ in 0..random.choose(&[1, 2, 2, 3]) {
+        for _ in 0..random.choose(&[2, 3, 4, 5]) {
             events.push(self.faults.draw(random, FAULTS.iter())?);
         }
         random.shuffle(&mut events);
