@@ -10,6 +10,7 @@ use anyhow::{Result, anyhow};
 use model::token::NodeRole;
 
 use super::cluster::Cluster;
+use super::events::remove_node;
 use super::lock;
 use super::node::Power;
 use super::promises::history::{Clients, publish_servers};
@@ -20,8 +21,9 @@ use super::timeline::{Promise, Tally};
 use crate::scenario::{READY_TIMEOUT, TestEnvironment};
 use crate::uml::processor::DemandBalancer;
 
+const CONTROL_PLANE_COUNT: usize = 3;
 /// The machines with which each story begins, at least.
-pub(super) const ROLES: [(NodeRole, usize); 2] = [(NodeRole::ControlPlane, 3), (NodeRole::Worker, 1)];
+pub(super) const ROLES: [(NodeRole, usize); 2] = [(NodeRole::ControlPlane, CONTROL_PLANE_COUNT), (NodeRole::Worker, 1)];
 
 /// Plays stories on a new cluster, until they end or the cluster does not heal.
 pub(super) fn play_stories(
@@ -69,7 +71,7 @@ fn play_on(cluster: &Cluster, stories: &mut impl Iterator<Item = Story>) -> Resu
 
 /// Fails if the cluster is of no use for another story.
 fn play_story(cluster: &Cluster, story: &Story, workloads: &mut Workloads) -> Result<()> {
-    if add_missing_machines(cluster)? {
+    if remove_spare_control_planes(cluster)? | add_missing_machines(cluster)? {
         healing::heal(cluster)?;
     }
     workloads.prepare(cluster)?;
@@ -110,6 +112,14 @@ fn play_step(cluster: &Cluster, step: &Step) {
         }
         Err(error) => cluster.timeline.note(format!("END {name}, without effect: {error:#}")),
     }
+}
+
+/// Removes the control planes that stories have added, because four overload two processors. Returns whether there were any.
+fn remove_spare_control_planes(cluster: &Cluster) -> Result<bool> {
+    let control_planes = cluster.list_running().into_iter().filter(|node| node.is_control_plane());
+    let spare: Vec<_> = control_planes.skip(CONTROL_PLANE_COUNT).collect();
+    spare.iter().try_for_each(|node| remove_node(cluster, node, "drain"))?;
+    Ok(!spare.is_empty())
 }
 
 /// Replaces the machines that stories have removed. Returns whether there were any.

@@ -25,6 +25,7 @@ mod upgrade;
 mod webhook;
 
 use anyhow::Result;
+pub(super) use removal::remove_node;
 
 use super::cluster::Cluster;
 use super::story::Step;

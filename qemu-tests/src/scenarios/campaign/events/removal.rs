@@ -24,7 +24,7 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
 }
 
 /// Removes a node in the way of a variant. The machine stays unless the cluster has confirmed the removal.
-pub(super) fn remove_node(cluster: &Cluster, node: &Node, variant: &str) -> Result<()> {
+pub(in crate::scenarios::campaign) fn remove_node(cluster: &Cluster, node: &Node, variant: &str) -> Result<()> {
     let verb = if variant == "retire" && !cluster.is_released() { "retire" } else { "remove" };
     let (mut drains, mut gives_up_volumes, mut may_have_begun, mut turn) =
         (variant != "without-drain", false, false, 0);
