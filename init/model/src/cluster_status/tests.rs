@@ -141,6 +141,16 @@ fn fix_of_a_check_reaches_its_node_also_after_a_long_text() {
 }
 
 #[test]
+fn report_that_may_be_old_asks_for_no_reboot() {
+    let mut results = [crate::health::HealthCheckResult::new(CheckId::Kubelet, Err("timed out"))];
+    crate::health::causes::add_fixes(&mut results, "a-worker", false);
+    assert!(results[0].observed.contains("node reboot"));
+    let status = judge_worker(Some("0.2.0"), &build_checks("now", &[("kubelet", results[0].observed.as_str())]));
+    let fix = &status.findings[0].fix;
+    assert!(!fix.contains("reboot") && fix.ends_with("kubeboot --node 192.0.2.4 status"), "{fix}");
+}
+
+#[test]
 fn machine_is_asked_where_its_agent_answers() {
     let mut cluster = observe_healthy_cluster();
     cluster.etcd = Some(EtcdReport::sample(&[Healthy, Healthy, Unreachable]));

@@ -258,10 +258,17 @@ fn format_node_command(address: Option<IpAddr>, command: &str) -> String {
 }
 
 /// A node's own fix has no `--node`. Here its commands about one machine would reach the control plane that was asked.
+/// And only the node knows whether a failure lasts, because it reports a single timeout for up to five minutes.
 fn direct_fix(fix: &str, address: Option<IpAddr>) -> String {
-    ["logs", "etcd", "inspect", "reset"].into_iter().fold(fix.to_owned(), |fix, command| {
-        fix.replace(&format!("kubeboot {command}"), &format_node_command(address, command))
-    })
+    let fix = match fix.split_once(". If it lasts: ") {
+        Some((first, _)) => {
+            format!("{first}. This may have passed since, so ask it: {}", format_node_command(address, "status"))
+        }
+        None => fix.to_owned(),
+    };
+    ["logs", "etcd", "inspect", "reset"]
+        .into_iter()
+        .fold(fix, |fix, command| fix.replace(&format!("kubeboot {command}"), &format_node_command(address, command)))
 }
 
 /// A machine that gets a new address while it runs can't tell the cluster.
