@@ -12,6 +12,7 @@ use crate::scenarios::campaign::ledger::LastingFault;
 use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::node::Power;
 use crate::transcript::take_last_lines;
+use crate::wait::{PollOutcome, await_condition};
 
 /// A drain may take five minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(7 * 60);
@@ -150,8 +151,11 @@ pub(super) fn end_overdue_faults(cluster: &Cluster) {
 pub(super) fn end_all_faults(cluster: &Cluster) {
     for node in cluster.list_nodes().iter().filter(|node| node.power() == Power::Off) {
         act_unasked(cluster, &Action::SwitchOn(vec![node.name.clone()]));
-        // A repair may need the machine, which another thread starts twice a second.
-        std::thread::sleep(Duration::from_secs(3));
+        // A repair may need the machine, which another thread starts.
+        let has_started = || PollOutcome::from_result(node.with_machine(|_| Ok(())));
+        if let Err(error) = await_condition(&format!("{} to start", node.name), has_started) {
+            cluster.timeline.note(format!("{error:#}"));
+        }
     }
     repair_unasked(cluster, |_| true);
     for node in cluster.list_nodes().iter().filter(|node| node.power() == Power::Lost) {
