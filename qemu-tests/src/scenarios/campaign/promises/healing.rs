@@ -29,6 +29,7 @@ use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::node::{Node, Power};
 use crate::scenarios::campaign::timeline::Promise;
 use crate::transcript::take_last_lines;
+use crate::wait::{PollOutcome, wait_until};
 
 const POLL_PAUSE: Duration = Duration::from_secs(12);
 const BOOT_TIME: Duration = Duration::from_secs(5 * 60);
@@ -56,9 +57,13 @@ pub(in crate::scenarios::campaign) fn heal(cluster: &Cluster) -> Result<()> {
         seen_keys: BTreeSet::new(),
         fixer: Fixer::default(),
     };
-    while !healing.take_turn(cluster)? {
-        std::thread::sleep(POLL_PAUSE);
-    }
+    // The turns give up earlier, with a better report: a rollout doubles both of their limits.
+    let limit = (HEALING_TIMEOUT + LAST_RESORT_TIMEOUT) * 2 + STALL_TIME * 2;
+    wait_until("the cluster to heal", limit, POLL_PAUSE, || match healing.take_turn(cluster) {
+        Ok(true) => PollOutcome::Met(Ok(())),
+        Ok(false) => PollOutcome::Pending(format!("{} complaints are open", healing.open.len())),
+        Err(error) => PollOutcome::Met(Err(error)),
+    })??;
     healing.fixer.count_fixes(cluster, &[]);
     cluster.timeline.note(format!("the cluster is whole after {} s", healing.start.elapsed().as_secs()));
     let machines = cluster.list_nodes().iter().map(|node| node.name.clone()).collect();
