@@ -112,6 +112,7 @@ fn read_key_fingerprint(key: &Path) -> Result<String> {
 }
 
 /// Runs the release's kubeboot as admins do: on another machine in the cluster's network.
+#[derive(Clone)]
 pub(super) struct AdminClient {
     pub(super) program: PathBuf,
     namespace: Option<String>,

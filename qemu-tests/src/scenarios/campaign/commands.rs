@@ -13,6 +13,7 @@ use super::lock;
 use super::node::Node;
 use super::timeline::Promise;
 use crate::command::BackgroundProcess;
+use crate::scenarios::admin::AdminClient;
 use crate::transcript::take_last_lines;
 use crate::wait::{PollOutcome, wait_until};
 
@@ -20,6 +21,8 @@ use crate::wait::{PollOutcome, wait_until};
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit code of a Rust program after a panic.
 const PANICKED: i32 = 101;
+/// How kubeboot ends its answer to a command line that it does not understand.
+pub(super) const USAGE_HINT: &str = "For more information, try '--help'";
 
 /// How a command has ended.
 #[derive(Debug, Clone)]
@@ -74,7 +77,15 @@ impl Cluster<'_> {
 
     fn run_kubeboot(&self, node: &Node, arguments: &[&str], limit: Duration, is_over: &AtomicBool) -> Result<Answer> {
         let start = self.timeline.format_time();
-        let answer = run_until(self.client.build_command(node.index(), &self.key, arguments), limit, is_over)?;
+        let run =
+            |client: &AdminClient| run_until(client.build_command(node.index(), &self.key, arguments), limit, is_over);
+        let mut answer = run(&self.client)?;
+        if self.is_released() && answer.stderr.contains(USAGE_HINT) {
+            // An upgraded machine prints fixes for the kubeboot of its own release.
+            let mut client = self.client.clone();
+            client.program.clone_from(&self.env.checkout_lab().kubeboot);
+            answer = run(&client)?;
+        }
         let line = format!("kubeboot --node {} {}", node.name, arguments.join(" "));
         let (now, end) = (self.timeline.format_time(), answer.describe_end());
         let mut log = File::options().create(true).append(true).open(self.env.folder.join("commands.log"))?;

@@ -8,6 +8,7 @@ use super::choosing::{Action, Hardware, Lead, Situation, begins_with};
 use super::complaints::Complaint;
 use super::reading::{Act, describe_limit, find_fixes, normalize_fix, read_fix};
 use crate::scenarios::campaign::cluster::Cluster;
+use crate::scenarios::campaign::commands::USAGE_HINT;
 use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::timeline::Promise;
 use crate::transcript::take_last_lines;
@@ -146,7 +147,7 @@ impl Fixer {
         let fixes = refusal.as_deref().map(find_fixes).unwrap_or_default();
         if let Some(refusal) = &refusal {
             let says_wait = fixes.iter().any(|fix| read_fix(fix).first().is_some_and(|it| it.act == Act::Wait));
-            if refusal.contains("For more information, try '--help'") {
+            if refusal.contains(USAGE_HINT) {
                 failures = MAX_FAILURES;
             } else if !says_wait && !machines.iter().any(|machine| machine.is_booting) {
                 failures += 1;
