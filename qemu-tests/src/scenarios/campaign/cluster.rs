@@ -160,6 +160,16 @@ impl<'a> Cluster<'a> {
         Kubectl { server_url: Some(url), ..self.kubectl.clone() }
     }
 
+    /// Makes a request at the address of the API, or else at a control plane's own.
+    pub(super) fn request_at_any_address<T>(&self, request: impl Fn(&Kubectl) -> Result<T>) -> Result<T> {
+        request(&self.kubectl).or_else(|error| {
+            let node = self.choose_control_plane()?;
+            let answer = request(&self.kubectl_at(&node))?;
+            self.timeline.note(format!("{} answers, but the address of the API does not: {error:#}", node.name));
+            Ok(answer)
+        })
+    }
+
     /// Returns a control plane that is switched on, and preferably one that has been Ready. Calls take them in turn, so
     /// that a repeated command reaches each.
     pub(super) fn choose_control_plane(&self) -> Result<Arc<Node>> {

@@ -28,14 +28,15 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
         let fault = build_fault(description, Some(asked_by), move |cluster| {
             // The port stays open as long as the fault is in the ledger.
             let _open = &listener;
-            cluster.kubectl.apply(&exempting)
+            cluster.request_at_any_address(|kubectl| kubectl.apply(&exempting))
         });
         return play_fault(cluster, step, fault, begun);
     }
     let build_removal = |description: String| {
         let object = format!("validatingwebhookconfiguration/{name}");
         build_fault(description, None, move |cluster| {
-            cluster.kubectl.run(&["delete", &object, "--ignore-not-found"]).map(drop)
+            // A webhook for Leases may have taken the address of the API away.
+            cluster.request_at_any_address(|kubectl| kubectl.run(&["delete", &object, "--ignore-not-found"]).map(drop))
         })
     };
     let played = play_fault(cluster, step, build_removal(description), begun);
