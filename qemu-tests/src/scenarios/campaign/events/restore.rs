@@ -35,8 +35,14 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
         cluster.follow_boot(&node, boots);
         // The released commit prints this fix. Later ones let the others rejoin, which is left to the healing.
         if answer.as_ref().is_some_and(|answer| answer.stdout.contains("Keep the other control planes")) {
-            for other in list_others(cluster, &node) {
-                if let Err(error) = remove_node(cluster, &other, "without-drain") {
+            let others = list_others(cluster, &node);
+            for other in &others {
+                // Neither an event nor the healing may switch them on: two would have a quorum with the old data.
+                // This fails for one that is lost already.
+                let _ = other.cut_power(Power::Lost);
+            }
+            for other in &others {
+                if let Err(error) = remove_node(cluster, other, "without-drain") {
                     cluster.timeline.note(format!("{} is not removed: {error:#}", other.name));
                 }
             }
