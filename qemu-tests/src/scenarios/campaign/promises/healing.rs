@@ -22,7 +22,7 @@ use complaints::{Complaint, Kind, Survey, survey_cluster};
 use fixer::Fixer;
 use reading::mentions;
 
-use super::probe::probe_nodes;
+use super::probe::{probe_nodes, probe_tokens};
 use crate::scenarios::campaign::cluster::Cluster;
 use crate::scenarios::campaign::ledger::WholeCluster;
 use crate::scenarios::campaign::lock;
@@ -206,7 +206,7 @@ impl Healing {
         self.last_change.max(last_boot).elapsed() >= limit
     }
 
-    /// `status` may pass beside a fault that harms no pod, but not beside a missing machine of the cluster.
+    /// `status` may pass beside a fault that harms no pod and no join, but not beside a missing machine of the cluster.
     fn end_hidden_faults(&mut self, cluster: &Cluster, machines: &[Hardware], survey: &Survey, faults: &str) {
         let known = {
             let ledger = lock(&cluster.ledger);
@@ -216,7 +216,8 @@ impl Healing {
         };
         let is_recorded = |it: &Hardware| mentions(&survey.text, &it.name) || known.contains(&it.name);
         let text = format!("status has passed for {} s, although {faults}", NOTICE_TIME.as_secs());
-        let probe = || if survey.complaints.is_empty() { probe_nodes(cluster, PROBE_TIMEOUT) } else { Ok(()) };
+        let probe_all = || probe_nodes(cluster, PROBE_TIMEOUT).and_then(|()| probe_tokens(cluster));
+        let probe = || if survey.complaints.is_empty() { probe_all() } else { Ok(()) };
         if machines.iter().any(|it| it.power != Power::On && !it.is_being_removed && is_recorded(it)) {
             cluster.timeline.report_broken(Promise::Status, format!("{text}\n{}", survey.text));
         } else if let Err(error) = probe() {

@@ -15,7 +15,7 @@ use crate::scenarios::campaign::cluster::Cluster;
 use crate::scenarios::campaign::commands::{QUERY_TIMEOUT, run_bounded, run_until};
 use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::node::{Node, Power};
-use crate::wait::{PollOutcome, wait_until};
+use crate::wait::{CONDITION_TIMEOUT, PollOutcome, wait_until};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(6);
 /// The next probe deletes what this one could not.
@@ -38,6 +38,12 @@ pub(in crate::scenarios::campaign) fn probe_nodes(cluster: &Cluster, limit: Dura
     probe.delete_pods(cluster);
     ensure!(waited.is_ok(), "after {} s, {}", limit.as_secs(), describe_failures(&probe.failures));
     Ok(())
+}
+
+/// Checks that some control plane can still write kubeboot's own records, without which no machine joins.
+pub(super) fn probe_tokens(cluster: &Cluster) -> Result<()> {
+    let create = || cluster.ask(&*cluster.choose_control_plane()?, &["token", "create"])?.require_success();
+    wait_until("a new token", CONDITION_TIMEOUT, POLL_INTERVAL, || PollOutcome::from_result(create())).map(drop)
 }
 
 pub(super) fn describe_failures(failures: &BTreeMap<String, String>) -> String {
