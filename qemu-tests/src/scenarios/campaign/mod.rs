@@ -22,6 +22,7 @@ use story::{DrawnStories, Story, parse_stories};
 use timeline::Tally;
 
 use crate::lab::Lab;
+use crate::released::has_commit;
 use crate::runner::save_logs;
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment};
 
@@ -96,12 +97,16 @@ impl Campaign {
     /// lead to the kubeboot of `checkout`. Returns whether every promise has held.
     ///
     /// # Errors
-    /// A cluster can't be started.
+    /// A cluster can't be started, or this copy lacks the commit of `lab`.
     pub fn run(self, lab: &Lab, checkout: &Lab) -> Result<bool> {
         let (seed, start, mut total, mut stories) =
             (self.seed, Instant::now(), Tally::default(), self.stories.peekable());
         let backend = lab.backends.iter().find(|backend| backend.has_shared_network());
         let backend = &**backend.context("a campaign needs user-mode Linux. Fix: leave --backend out")?;
+        if let Some(commit) = lab.release.commit() {
+            ensure!(has_commit(commit), "this copy lacks the released commit {commit:.7}. Fix: use a full clone");
+        }
+        let flag = if lab.release.commit().is_some() { " --released" } else { "" };
         let requirements = Requirements { release: lab.release, ..MACHINES };
         println!("seed {seed}");
         for number in 1.. {
@@ -112,7 +117,7 @@ impl Campaign {
             if !tally.as_ref().is_ok_and(|tally| tally.broken_promises.is_empty()) {
                 let kept = save_logs(&folder, cluster_start.elapsed())?.display().to_string();
                 println!(
-                    "Logs: {kept}\nTo repeat it: ./qemu-tests/run --campaign --seed {seed} --replay {kept}/stories.log"
+                    "Logs: {kept}\nTo repeat it: ./qemu-tests/run --campaign{flag} --seed {seed} --replay {kept}/stories.log"
                 );
             }
             fs::remove_dir_all(&folder)?;
