@@ -26,6 +26,15 @@ pub fn limit_wait(own: Duration) -> Duration {
     DEADLINE.get().map_or(own, |deadline| own.min(deadline.saturating_duration_since(Instant::now())))
 }
 
+/// Returns `work` with the time limit of this thread, for a thread that this one starts.
+pub(crate) fn inherit_deadline<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let deadline = DEADLINE.get();
+    move || {
+        DEADLINE.set(deadline);
+        work()
+    }
+}
+
 /// Runs `work` on its own thread for at most `limit`. After that, every wait in it ends with a message about
 /// what it last saw, and the programs that it runs are killed: all children of this process whose arguments
 /// contain `mark`, with their own children.
@@ -118,6 +127,13 @@ mod tests {
             || wait_until::<()>("the moon", DAY, Duration::from_millis(10), || PollOutcome::Pending("clouds".into()));
         let error = format!("{:#}", run_with_timeout(Duration::from_millis(50), "no program", wait).unwrap_err());
         assert!(error.contains("Last observed: clouds"), "{error}");
+    }
+
+    #[test]
+    fn thread_inherits_a_time_limit_only_if_there_is_one() {
+        let measure = || std::thread::spawn(inherit_deadline(|| limit_wait(DAY * 2))).join().unwrap();
+        assert!(run_with_timeout(DAY, "no program", move || Ok(measure())).unwrap() <= DAY);
+        assert_eq!(measure(), DAY * 2);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use model::upgrade::status::ReleaseStatus;
 use super::cluster::Cluster;
 use super::commands::Answer;
 use super::node::{Node, Power};
+use crate::timeout::limit_wait;
 use crate::transcript::take_last_lines;
 use crate::wait::{PollOutcome, wait_until};
 
@@ -39,7 +40,7 @@ pub(super) fn insist(tries: u32, mut attempt: impl FnMut() -> Result<Answer>) ->
     let (mut may_have_begun, mut failure) = (false, anyhow!("it was not tried"));
     for number in 0..tries {
         if number > 0 {
-            thread::sleep(RETRY_PAUSE);
+            thread::sleep(limit_wait(RETRY_PAUSE));
         }
         match attempt() {
             Ok(answer) if answer.is_success() => return Ok(Some(answer)),

@@ -19,6 +19,7 @@ use super::promises::{guards, healing, status};
 use super::story::{Step, Story};
 use super::timeline::{Promise, Tally};
 use crate::scenario::{READY_TIMEOUT, TestEnvironment};
+use crate::timeout::{inherit_deadline, limit_wait};
 use crate::uml::processor::DemandBalancer;
 
 const CONTROL_PLANE_COUNT: usize = 3;
@@ -32,7 +33,7 @@ pub(super) fn play_stories(
 ) -> Result<Tally> {
     let cluster = &Cluster::found(env)?;
     thread::scope(|scope| {
-        let player = scope.spawn(|| play_on(cluster, stories));
+        let player = scope.spawn(inherit_deadline(|| play_on(cluster, stories)));
         // Machines end with the thread that has started them, so this one starts them all.
         let mut balancer = DemandBalancer::default();
         for turn in (0_u64..).take_while(|_| !player.is_finished()) {
@@ -83,8 +84,9 @@ fn play_story(cluster: &Cluster, story: &Story, workloads: &mut Workloads) -> Re
     cluster.timeline.note(format!("STORY {number}\n{story}"));
     let (clients, is_over) = (Clients::start(cluster, number)?, AtomicBool::new(false));
     thread::scope(|scope| {
-        scope.spawn(|| status::watch(cluster, &is_over));
-        let events: Vec<_> = story.0.iter().map(|step| scope.spawn(|| play_step(cluster, step))).collect();
+        scope.spawn(inherit_deadline(|| status::watch(cluster, &is_over)));
+        let events: Vec<_> =
+            story.0.iter().map(|step| scope.spawn(inherit_deadline(|| play_step(cluster, step)))).collect();
         // All are joined, also after one that has panicked.
         let panic_count = events.into_iter().map(|event| event.join()).filter(Result::is_err).count();
         is_over.store(true, Ordering::Relaxed);
@@ -102,7 +104,7 @@ fn play_story(cluster: &Cluster, story: &Story, workloads: &mut Workloads) -> Re
 }
 
 fn play_step(cluster: &Cluster, step: &Step) {
-    thread::sleep(Duration::from_secs(step.start));
+    thread::sleep(limit_wait(Duration::from_secs(step.start)));
     let name = format!("{} {}", step.event.name, step.variant);
     cluster.timeline.note(format!("BEGIN {name}"));
     match (step.event.run)(cluster, step) {

@@ -8,6 +8,7 @@ use anyhow::{Context, Error, Result, bail, ensure};
 
 use super::events::{ADMIN_EVENTS, Event, FAULTS};
 use crate::random::SeededRandom;
+use crate::timeout::limit_wait;
 
 /// No step begins later than this, or lasts longer.
 const MAX_SECONDS: u64 = 3600;
@@ -27,8 +28,9 @@ pub(super) struct Step {
 }
 
 impl Step {
+    /// No fault outlasts the time limit of a scenario.
     pub(super) fn duration(&self) -> Duration {
-        Duration::from_secs(self.seconds)
+        limit_wait(Duration::from_secs(self.seconds))
     }
 }
 
