@@ -61,8 +61,10 @@ fn play_on(cluster: &Cluster, stories: &mut impl Iterator<Item = Story>) -> Resu
     let mut log = File::create(cluster.env.folder.join("stories.log"))?;
     for story in stories {
         writeln!(log, "{story}")?;
-        if let Err(error) = play_story(cluster, &story, &mut workloads) {
-            cluster.timeline.report_broken(Promise::Fixes, error);
+        let played = play_story(cluster, &story, &mut workloads);
+        let played = played.inspect_err(|error| cluster.timeline.report_broken(Promise::Fixes, error));
+        cluster.timeline.note(format!("SO FAR on this cluster:\n{:#}", lock(&cluster.timeline.tally)));
+        if played.is_err() {
             cluster.kubectl.write_diagnostics(&cluster.env.folder.join("cluster.log"));
             break;
         }

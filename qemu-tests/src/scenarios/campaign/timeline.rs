@@ -47,6 +47,7 @@ impl Tally {
     }
 }
 
+/// With `{:#}`, the broken promises are only counted.
 impl Display for Tally {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let events: Vec<_> = self.events.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -55,6 +56,9 @@ impl Display for Tally {
         writeln!(formatter, "Printed fixes that were carried out and worked: {}", self.fixes.len())?;
         self.fixes.iter().try_for_each(|fix| writeln!(formatter, "  {fix}"))?;
         write!(formatter, "Broken promises: {}", self.broken_promises.len())?;
+        if formatter.alternate() {
+            return Ok(());
+        }
         self.broken_promises.iter().try_for_each(|text| write!(formatter, "\n  {}", text.replace('\n', "\n    ")))
     }
 }
