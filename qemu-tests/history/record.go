@@ -18,7 +18,7 @@ import (
 const (
 	// Even a story that ends at once gets this many turns, so that its history can be judged.
 	minTurns = 4 * minSuccesses
-	// How long a whole cluster may take to accept a write of each key.
+	// How long the servers of a whole cluster may take to accept a write of each key.
 	visitTimeout = 2 * time.Minute
 )
 
@@ -89,28 +89,40 @@ func (r *recorder) run(interval time.Duration, input io.Reader, output io.Writer
 }
 
 // visitServers reads and writes each key through one server after the other, which shows whether they have the same
-// data. It repeats that until each key has been written.
+// data. It repeats that until it has worked with one server, and after the healing with every control plane. The first
+// server is their shared address, which an admin may have switched off.
 func (r *recorder) visitServers(phase phase, pause time.Duration, isClosed *atomic.Bool) error {
-	written, lastError := map[string]bool{}, "no server is listed in "+r.serversFile
+	isVisited, lastErr := map[string]bool{}, errors.New("no server is listed in "+r.serversFile)
 	for start := time.Now(); time.Since(start) < visitTimeout && !isClosed.Load(); time.Sleep(4 * pause) {
-		for _, server := range r.listServers() {
-			for _, key := range r.keys {
-				o := r.read(phase, server, key)
-				if o.Outcome == succeeded {
-					o = r.overwrite(o)
-				}
-				if o.Outcome != succeeded {
-					lastError = fmt.Sprintf("%s of %s at %s: %s %s", o.Kind, key, server, o.Outcome, o.Error)
-					break
-				}
-				written[key] = true
+		lacksControlPlane := false
+		for i, server := range r.listServers() {
+			if isVisited[server] {
+				continue
+			}
+			if err := r.visitServer(phase, server); err == nil {
+				isVisited[server] = true
+			} else {
+				lastErr, lacksControlPlane = err, lacksControlPlane || i > 0
 			}
 		}
-		if len(written) == len(r.keys) {
+		if len(isVisited) > 0 && (phase != afterHealing || !lacksControlPlane) {
 			return nil
 		}
 	}
-	return fmt.Errorf("the cluster has accepted writes of only %d of %d keys. Last failure: %s", len(written), len(r.keys), lastError)
+	return fmt.Errorf("only %d servers have accepted a write of each key. Last failure: %w", len(isVisited), lastErr)
+}
+
+func (r *recorder) visitServer(phase phase, server string) error {
+	for _, key := range r.keys {
+		o := r.read(phase, server, key)
+		if o.Outcome == succeeded {
+			o = r.overwrite(o)
+		}
+		if o.Outcome != succeeded {
+			return fmt.Errorf("%s of %s at %s: %s %s", o.Kind, key, server, o.Outcome, o.Error)
+		}
+	}
+	return nil
 }
 
 func (r *recorder) listServers() []string {

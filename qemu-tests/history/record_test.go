@@ -12,6 +12,7 @@ import (
 	"path"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -54,17 +55,23 @@ type replyOnReady struct{ input io.Writer }
 
 func (r replyOnReady) Write(text []byte) (int, error) { return r.input.Write(text) }
 
-func recordHistory(t *testing.T, handlers ...http.Handler) []operation {
+// startServers returns a client for the servers, and the file that lists them.
+func startServers(t *testing.T, handlers ...http.Handler) (apiClient, string) {
 	var api apiClient
 	servers, list := path.Join(t.TempDir(), "servers"), ""
 	for _, handler := range handlers {
 		server := httptest.NewTLSServer(handler)
-		defer server.Close()
+		t.Cleanup(server.Close)
 		api, list = apiClient{server.Client()}, list+server.Listener.Addr().String()+"\n"
 	}
 	if err := os.WriteFile(servers, []byte(list), 0o600); err != nil {
 		t.Fatal(err)
 	}
+	return api, servers
+}
+
+func recordHistory(t *testing.T, handlers ...http.Handler) []operation {
+	api, servers := startServers(t, handlers...)
 	var log bytes.Buffer
 	input, harness := io.Pipe()
 	defer harness.Close()
@@ -102,6 +109,26 @@ func TestServersOfTwoClustersFail(t *testing.T) {
 	history := recordHistory(t, &fakeCluster{objects: map[string]object{}}, &fakeCluster{objects: map[string]object{}})
 	if err := checkKeys(history); err == nil || !strings.Contains(err.Error(), "not linearizable") {
 		t.Errorf("found %v", err)
+	}
+}
+
+func TestLastVisitWaitsForEachControlPlaneButNotForTheirAddress(t *testing.T) {
+	cluster := &fakeCluster{objects: map[string]object{}}
+	var requestCount, writeCount atomic.Int64
+	late := http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+		if requestCount.Add(1) == 1 {
+			response.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		if request.Method == http.MethodPut {
+			writeCount.Add(1)
+		}
+		cluster.ServeHTTP(response, request)
+	})
+	api, servers := startServers(t, http.NotFoundHandler(), cluster, late)
+	r := newRecorder(api, servers, "story", io.Discard)
+	if err := r.visitServers(afterHealing, time.Millisecond, new(atomic.Bool)); err != nil || writeCount.Load() < 3 {
+		t.Errorf("found %v after %d writes through the late server", err, writeCount.Load())
 	}
 }
 

@@ -22,8 +22,8 @@ const SERVERS_FILE: &str = "api-servers";
 /// More than the recorder's own limits for its last requests.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Tells the clients the address of the API, and that of each control plane that is switched on. The cluster's own list
-/// would lack a control plane that is cut off, which is the one that could give a stale answer.
+/// Tells the clients the address of the API, and after it that of each control plane that is switched on. The cluster's
+/// own list would lack a control plane that is cut off, which is the one that could give a stale answer.
 pub(in crate::scenarios::campaign) fn publish_servers(cluster: &Cluster) -> Result<()> {
     let mut text = format!("{API_ADDRESS}:6443\n");
     let nodes = cluster.list_running();
