@@ -41,6 +41,12 @@ pub(super) struct Reports {
 }
 
 impl Reports {
+    /// Returns the nodes whose confined pod has told of no try since `gets_through` was cleared.
+    pub(super) fn list_silent_nodes(&self, mut nodes: Vec<String>) -> Vec<String> {
+        nodes.retain(|node| !self.gets_through.contains_key(node));
+        nodes
+    }
+
     /// Takes the first line of a request.
     fn record(&mut self, request: &str) -> Option<()> {
         let (path, _) = request.strip_prefix("GET /")?.split_once(" HTTP/")?;
@@ -105,6 +111,15 @@ mod tests {
         }
         let volume = &reports.volumes["pvc-1"];
         assert_eq!((volume.node.as_str(), volume.claim.as_str(), volume.flushed["ab"]), ("cp-1", "data-writer-a-0", 7));
+    }
+
+    #[test]
+    fn only_a_try_shows_that_a_confined_pod_runs() {
+        let mut reports = Reports::default();
+        for path in ["tried/a/confined-x/0", "tried/b/confined-y/1", "flushed/c/writer-b-0/pvc-1/ab/1"] {
+            reports.record(&format!("GET /{path} HTTP/1.1")).unwrap();
+        }
+        assert_eq!(reports.list_silent_nodes(["a", "b", "c"].map(String::from).into()), ["c"]);
     }
 
     #[test]

@@ -85,7 +85,13 @@ impl Workloads {
             Ok(items)
         })?;
         self.await_pods(cluster, false)?;
-        lock(&self.reports).breaches.clear();
+        if self.uids_at_start.is_empty() {
+            // These are from before the policy.
+            lock(&self.reports).breaches.clear();
+        } else {
+            // The policy must also hold between two stories, when machines join.
+            self.judge_breaches(cluster)?;
+        }
         self.uids_at_start = collect_uids(&items);
         self.commands_at_start = lock(&cluster.ledger).commands.len();
         Ok(())
@@ -141,6 +147,7 @@ impl Workloads {
 
     /// Checks that no flushed line is lost, and that nothing got through the policy.
     pub(in crate::scenarios::campaign) fn check(&mut self, cluster: &Cluster) -> Result<()> {
+        lock(&self.reports).gets_through.clear();
         self.check_volumes(cluster)?;
         self.check_policy(cluster)
     }
@@ -181,10 +188,29 @@ impl Workloads {
         Ok(())
     }
 
+    /// A pod that does not run reports no breach, so each must have tried since the healing.
     fn check_policy(&self, cluster: &Cluster) -> Result<()> {
+        let tried = wait_until("a try of each confined pod", START_TIMEOUT, Duration::from_secs(1), || {
+            let nodes = cluster.list_running().iter().map(|node| node.name.clone()).collect();
+            let silent = lock(&self.reports).list_silent_nodes(nodes);
+            if silent.is_empty() {
+                PollOutcome::Met(())
+            } else {
+                PollOutcome::Pending(format!("none was heard from {}", silent.join(", ")))
+            }
+        });
+        if let Err(error) = tried {
+            cluster.timeline.report_broken(Promise::Guards, error.context("nothing shows that the policy holds"));
+        } else if lock(&self.reports).breaches.is_empty() {
+            cluster.timeline.note("nothing got through the policy");
+        }
+        self.judge_breaches(cluster)
+    }
+
+    /// Reports the breaches that nothing since the start of the last story excuses, and forgets all.
+    fn judge_breaches(&self, cluster: &Cluster) -> Result<()> {
         let breaches = std::mem::take(&mut lock(&self.reports).breaches);
         if breaches.is_empty() {
-            cluster.timeline.note("nothing got through the policy");
             return Ok(());
         }
         let items = retry(cluster, "a list of objects", |kubectl| list_objects(kubectl, "nodes,pods,networkpolicies"))?;
