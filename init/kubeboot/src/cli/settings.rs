@@ -162,7 +162,11 @@ pub(super) fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) 
     let (reason, fix) = match (&view.failure, &view.waits_for) {
         (None, None) => return print_result(output, view, &view.render()),
         (None, Some(reason)) => (reason.clone(), "see: kubeboot settings status".to_owned()),
-        (Some(failure), _) => (format!("{}: {}", failure.node, failure.reason), failure.advise_on_settings()),
+        (Some(failure), _) => {
+            // An older node does not say whether the cluster would refuse a rollback.
+            let fix = view.fix.clone().unwrap_or_else(|| failure.advise_on_settings(true));
+            (format!("{}: {}", failure.node, failure.reason), fix)
+        }
     };
     print_progress(output, &view.render());
     let error = CommandError::new(Exit::Failure, "The rollout of the settings has stopped", reason, &fix);

@@ -327,7 +327,7 @@ fn judge_rollouts(state: &UpgradeState) -> Vec<ClusterFinding> {
     let of_settings = state.settings.as_ref().and_then(|rollout| rollout.failure.as_ref());
     let failures = [
         ("upgrade", of_upgrade, state.advise_on_stopped_upgrade()),
-        ("settings", of_settings, of_settings.map(NodeFailure::advise_on_settings)),
+        ("settings", of_settings, state.advise_on_stopped_settings()),
     ];
     let stopped = failures.into_iter().filter_map(|(subject, failure, fix)| {
         let NodeFailure { node, reason } = failure?;

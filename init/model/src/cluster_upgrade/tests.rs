@@ -288,6 +288,8 @@ fn stopped_upgrade_shows_only_the_ways_on_that_are_open() {
         assert!(fix.contains("rollback --cluster") && fix.ends_with("upgrade override cp0 --reason TEXT"), "{fix}");
         assert!(cluster.show().contains(&format!("Fix: {fix}")), "{}", cluster.show());
         assert_eq!(fix.contains("upgrade resume"), may_resume);
+        let view = ClusterUpgradeView::new(&cluster.object, &cluster.nodes, "cp0", cluster.now);
+        assert_eq!(view.fix.as_ref(), Some(&fix), "--wait ends with the same advice");
         match cluster.command(UpgradeCommand::Resume) {
             Ok(()) => assert!(may_resume),
             Err(refusal) => assert!(!may_resume && refusal.suggest_fix().ends_with("override cp0 --reason TEXT")),

@@ -27,6 +27,9 @@ pub struct ClusterUpgradeView {
     pub summary: Vec<String>,
     pub waits_for: Option<String>,
     pub failure: Option<NodeFailure>,
+    /// The ways on after the failure. An older node names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fix: Option<String>,
     pub nodes: Vec<NodeView>,
     pub config: BTreeMap<String, String>,
     pub history: Vec<UpgradeEvent>,
@@ -59,6 +62,7 @@ impl ClusterUpgradeView {
             summary: [summarize_upgrade(object, running), state.describe_nodes_behind(nodes)].concat(),
             waits_for: next.err().map(|reason| reason.to_string()),
             failure: state.rollout.as_ref().and_then(|rollout| rollout.failure.clone()),
+            fix: state.advise_on_stopped_upgrade(),
             nodes: nodes.iter().map(|node| describe_node(state, node)).collect(),
             // An invalid value may be a URL with a password.
             config: config.map(|_| object.data.clone()).unwrap_or_default(),
@@ -104,11 +108,12 @@ impl NodeFailure {
     }
 
     /// Returns the ways on for a revision of the settings that has stopped here.
-    pub fn advise_on_settings(&self) -> String {
+    pub fn advise_on_settings(&self, may_roll_back: bool) -> String {
+        let roll_back = if may_roll_back { "go back with kubeboot settings rollback, " } else { "" };
+        let go_on = format_override_command(&self.node);
         format!(
-            "apply a corrected text, go back with kubeboot settings rollback, try again with kubeboot upgrade resume, \
-             or go on without the node: {}",
-            format_override_command(&self.node)
+            "apply a corrected text, {roll_back}try again with kubeboot upgrade resume, or go on without the node: \
+             {go_on}"
         )
     }
 }
@@ -121,6 +126,11 @@ impl UpgradeState {
         // A rollback means the latest upgrade, and waits for nodes that catch up with another.
         let is_latest = self.other_rollouts.iter().all(|other| other.number < rollout.number);
         Some(rollout.failure.as_ref()?.advise_on_upgrade(may_resume, is_latest && rollout.snapshot_node.is_none()))
+    }
+
+    /// The same for the rollout of the settings.
+    pub fn advise_on_stopped_settings(&self) -> Option<String> {
+        Some(self.settings.as_ref()?.failure.as_ref()?.advise_on_settings(self.find_rollback_text().is_some()))
     }
 }
 

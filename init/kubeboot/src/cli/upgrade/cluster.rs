@@ -175,8 +175,8 @@ fn conclude_rollout(view: &ClusterUpgradeView, output: OutputFormat) -> Result<E
         return print_result(output, view, &view.render()).map(|()| Exit::Success);
     };
     print_progress(output, &view.render());
-    // The view does not say which commands the cluster would refuse.
-    let fix = failure.advise_on_upgrade(true, true);
+    // An older node does not say which commands the cluster would refuse.
+    let fix = view.fix.clone().unwrap_or_else(|| failure.advise_on_upgrade(true, true));
     let error =
         CommandError::new(Exit::Failure, "The cluster's upgrade has stopped", format!("{node}: {reason}"), &fix);
     Err(error.with_state("No other node begins. Those that are done keep the new version."))

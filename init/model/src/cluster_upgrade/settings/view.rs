@@ -36,6 +36,7 @@ impl ClusterUpgradeView {
             summary,
             waits_for: next.err().map(|reason| reason.to_string()),
             failure: state.settings.as_ref().and_then(|rollout| rollout.failure.clone()),
+            fix: state.advise_on_stopped_settings(),
             nodes: nodes.iter().map(|node| describe_settings_of_node(state, node)).collect(),
             config: BTreeMap::new(),
             history: state.history.clone(),
@@ -71,8 +72,7 @@ pub fn describe_trouble(state: &UpgradeState) -> Vec<String> {
         };
         Some(format!("Revision {} of the settings {progress}", rollout.revision.abbreviate()))
     });
-    let failure = state.settings.as_ref().and_then(|rollout| rollout.failure.as_ref());
-    let fix = failure.map(|failure| format!("Fix: {}", failure.advise_on_settings()));
+    let fix = state.advise_on_stopped_settings().map(|fix| format!("Fix: {fix}"));
     let problem = state.settings_problem.as_ref().map(|problem| {
         format!("The text of the cluster's settings is invalid: {}. Fix: kubeboot settings apply FILE", problem.reason)
     });

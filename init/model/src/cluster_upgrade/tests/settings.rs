@@ -71,6 +71,23 @@ fn each_group_has_a_first_node_of_its_own_and_a_new_label_counts() {
 }
 
 #[test]
+fn failed_rollback_is_not_answered_with_another() {
+    let mut cluster = Cluster::with_settings();
+    cluster.apply(MAX_PODS);
+    cluster.run(9);
+    cluster.apply("kubelet.config.maxPods = 201");
+    cluster.run(1);
+    cluster.apply(MAX_PODS);
+    assert_eq!(cluster.advance(), "cp0");
+    cluster.answer(0, StepProgress::Failed("kubelet keeps failing".into()));
+    cluster.advance();
+    assert_eq!(cluster.object.state.find_rollback_text(), None);
+    let fix = cluster.find_printed_fix();
+    assert!(!fix.contains("settings rollback") && fix.contains("upgrade resume"), "{fix}");
+    assert_eq!(ClusterUpgradeView::of_settings(&cluster.object, &cluster.nodes, "cp0", cluster.now).fix, Some(fix));
+}
+
+#[test]
 fn failure_stops_the_others_until_a_newer_revision_or_a_command() {
     let mut cluster = Cluster::with_settings();
     cluster.apply(MAX_PODS);
