@@ -50,6 +50,7 @@ pub enum CheckId {
     Backup,
     Registration,
     Addons,
+    Cordon,
     /// A check that is named after a setting or a file, or one of a newer kubeboot.
     #[serde(skip)]
     Other(String),

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use model::api_objects::{NODES_PATH, Node, format_node_path};
+use model::health::cordon::{self, CordonPurpose};
 use model::health::var;
 use model::paths;
-use serde_json::json;
 use tracing::{info, warn};
 
 use crate::api_client::{ApiClient, ApiError};
@@ -40,7 +40,7 @@ pub fn drain_this_node(
     } else if !api.read::<Node>(&path).context("can't cordon the node")?.spec.unschedulable {
         // Without the marker, a node that an admin has cordoned stays so.
         files::write_atomic(&root.path(paths::CORDON_MARKER), b"", 0o600).context(paths::CORDON_MARKER)?;
-        api.merge_patch(&path, &json!({"spec": {"unschedulable": true}})).context("can't cordon the node")?;
+        api.merge_patch(&path, &CordonPurpose::Maintenance.build_patch()).context("can't cordon the node")?;
     }
     drain_node(&ApiNodePods { api: &api, node: &this_node.node.name }, limit, keep_alive)
 }
@@ -60,10 +60,12 @@ pub fn update_var_cordon(api: &ApiClient, name: &str, is_read_only: bool) -> Res
 
 /// Leaves it to an admin to uncordon this node.
 pub fn keep_cordon(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    let api = this_node.api_client(root)?;
+    api.patch_node(&this_node.node.name, &cordon::build_handover_patch())?;
     if find_write_error(root).is_none() {
         return files::remove_file(&root.path(paths::CORDON_MARKER)).context(paths::CORDON_MARKER);
     }
-    Ok(this_node.api_client(root)?.patch_node(&this_node.node.name, &var::build_cordon_handover())?)
+    Ok(api.patch_node(&this_node.node.name, &var::build_cordon_handover())?)
 }
 
 /// Uncordons this node if kubeboot has cordoned it, and is no longer draining or stopping it.
@@ -77,7 +79,7 @@ pub fn uncordon_if_marked(root: &SystemRoot) -> Result<(), HostError> {
         return Ok(());
     }
     let this_node = ThisNode::load(root)?;
-    this_node.api_client(root)?.patch_node(&this_node.node.name, &json!({"spec": {"unschedulable": null}}))?;
+    this_node.api_client(root)?.patch_node(&this_node.node.name, &cordon::build_uncordon_patch())?;
     files::remove_file(&marker).context(paths::CORDON_MARKER)
 }
 
@@ -101,6 +103,8 @@ pub fn stop_machine(root: &SystemRoot, verb: &str) -> Result<(), HostError> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use crate::api_client::fake_server::{create_authority, create_client, start_server};
     use crate::cluster::maintenance::*;
 

@@ -70,6 +70,8 @@ api_types! {
 
     pub struct OwnerReference { api_version: String, kind: String, name: String, uid: String, controller: bool }
 
+    pub struct ManagedFieldsEntry { manager: String, fields_v1: Value }
+
     pub struct ListMeta { resource_version: String, r#continue: String, remaining_item_count: u64 }
 
     /// A condition of a Node or a Pod.

@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use crate::certificates::UnixSeconds;
 use crate::check::CheckId;
 use crate::cluster_upgrade::view::ClusterUpgradeView;
-use crate::console_text::replace_control_characters;
 use crate::console_text::table::render_table;
+use crate::console_text::{limit_text, replace_control_characters};
 use crate::etcd::quorum::MemberHealth;
 use crate::health::metrics::Metrics;
 use crate::release::{ReleaseVersion, TargetVersion};
@@ -54,6 +54,8 @@ pub struct MachineRow {
     pub address: Option<IpAddr>,
     pub is_control_plane: bool,
     pub state: NodeState,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_cordoned: bool,
     /// Whether its agent answers in the mesh. None if the mesh does not know it.
     pub agent_answers: Option<bool>,
     pub etcd: Option<MemberHealth>,
@@ -197,6 +199,11 @@ impl ClusterStatus {
         }
         if self.findings.is_empty() {
             lines.push("Nothing was found that threatens the cluster.".to_owned());
+        }
+        let cordoned: Vec<&str> = self.nodes.iter().filter(|row| row.is_cordoned).map(|row| &*row.name).collect();
+        if !cordoned.is_empty() {
+            let names = limit_text(&cordoned.join(", "));
+            lines.push(format!("Note: cordoned nodes, which take no new pods: {} ({names})", cordoned.len()));
         }
         if self.nodes.iter().any(|row| row.state == NodeState::Ready && row.failing_checks.is_none()) {
             let note = "A machine with ? under CHECKS has not reported them, as kubeboot 0.1.0 never does. Ask it: \

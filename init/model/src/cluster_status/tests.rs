@@ -174,6 +174,18 @@ fn interrupted_removal_is_finished_with_or_without_the_node() {
 }
 
 #[test]
+fn cordon_is_a_note_and_neither_a_finding_nor_a_warning() {
+    let node = json!({"metadata": {"name": "w-1"}, "spec": {"unschedulable": true}});
+    assert!(ObservedNode::from_node(&serde_json::from_value::<Node>(node).unwrap()).row.is_cordoned);
+    let mut cluster = observe_healthy_cluster();
+    assert!(!cluster.judge(0).render().contains("Note:"));
+    cluster.nodes.as_mut().unwrap()[WORKER].row.is_cordoned = true;
+    let status = cluster.judge(0);
+    assert!(status.findings.is_empty() && status.warnings.is_empty());
+    assert_says(&status, &["Note: cordoned nodes, which take no new pods: 1 (a-worker)"]);
+}
+
+#[test]
 fn outdated_checks_never_count_as_passed() {
     let rolled_back = judge_worker(None, &build_checks("now", &[]));
     let row = &rolled_back.nodes[WORKER];

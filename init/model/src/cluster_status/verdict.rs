@@ -78,6 +78,7 @@ impl ObservedNode {
             address,
             is_control_plane,
             state: if is_ready { NodeState::Ready } else { NodeState::NotReady },
+            is_cordoned: node.spec.unschedulable,
             release: report.as_ref().map(|report| report.version),
             os_image: report.as_ref().map(|report| report.os_image.version()),
             kubeboot: report.as_ref().map(|report| limit_text(report.name_kubeboot_version())),

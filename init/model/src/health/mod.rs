@@ -6,6 +6,7 @@
 
 pub mod causes;
 pub mod control_planes;
+pub mod cordon;
 pub mod dns;
 pub mod metrics;
 pub mod network_policies;

@@ -46,6 +46,10 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
     let pods = observer.as_ref().and_then(|observer| observer.observed().pods.as_ref()?.as_ref().ok());
     let addons = pods.and_then(|pods| health::upkeep::check_addons(pods));
     status.upkeep.extend(addons.map(|result| HealthCheckResult::new(CheckId::Addons, result)));
+    let own_node = observer.as_ref().and_then(|observer| observer.observed().node.as_ref()?.as_ref().ok());
+    if own_node.is_some_and(|node| node.spec.unschedulable) {
+        status.upkeep.extend(api.and_then(|api| upkeep::check_cordon(root, api, &this_node.node.name)));
+    }
     match api {
         Some(api) => add_cluster_status(root, this_node, api, status),
         None => status.problems.push("the cluster's control planes are not known: no API server is ready".to_owned()),

@@ -2,20 +2,23 @@
 
 use std::time::Duration;
 
+use model::api_objects::format_node_path;
 use model::check::CheckId;
+use model::health::cordon::{self, CordonedNode};
 use model::health::{self, HealthCheckResult, Outcome, upkeep};
 use model::kubernetes::containerd::{CNI_CONFIG_DIR, CNI_CONFIG_NAME};
 use model::kubernetes::select_loopback_address;
+use model::paths;
 
 use crate::admin::server::scheduled_backup::check_backups;
-use crate::api_client::ApiClient;
+use crate::api_client::{ApiClient, FIELD_MANAGER};
 use crate::cli::status::Status;
 use crate::etcd::{EtcdClient, format_client_url};
 use crate::machine::disk::measure_disk_space;
 use crate::machine::volume_disk;
 use crate::node::ThisNode;
 use crate::sys::root::SystemRoot;
-use crate::sys::{files, tcp};
+use crate::sys::{clock, files, tcp};
 
 /// Leaves out what can't be observed. The health checks, which `status` has, report a program that does not answer.
 /// `api` is there if it is ready.
@@ -58,4 +61,13 @@ fn check_etcd(root: &SystemRoot, this_node: &ThisNode, status: &Status) -> Optio
 fn check_registration(root: &SystemRoot, api: &ApiClient, name: &str) -> Option<Outcome> {
     let config = files::read_optional(&root.path(CNI_CONFIG_DIR).join(CNI_CONFIG_NAME)).ok()??;
     Some(upkeep::check_registration(name, api.read_node(name).ok()?.as_ref(), &String::from_utf8_lossy(&config)))
+}
+
+/// A drain writes its marker before the cordon, and removes it afterwards. So one of both looks finds the marker.
+pub(super) fn check_cordon(root: &SystemRoot, api: &ApiClient, name: &str) -> Option<HealthCheckResult> {
+    let has_marker = || files::exists(&root.path(paths::CORDON_MARKER));
+    let had_marker = has_marker();
+    let node: CordonedNode = api.read(&format_node_path(name)).ok()?;
+    let outcome = cordon::check_cordon(&node, FIELD_MANAGER, had_marker || has_marker(), clock::unix_seconds());
+    name_outcome(CheckId::Cordon, outcome)
 }

@@ -14,6 +14,7 @@ use model::certificates::profile;
 use model::cluster_records::NodeRecord;
 use model::etcd::{Member, QuorumError, check_removal};
 use model::facts::find_rfc1123_problem;
+use model::health::cordon::CordonPurpose;
 use model::kubernetes::addons::removed_nodes;
 use model::node_removal::{RemovalFacts, RemovalStep};
 use model::token::NodeRole;
@@ -154,7 +155,7 @@ impl NodeRemoval for ClusterNodeRemoval {
         let node = format_node_path(&self.facts.name);
         match step {
             RemovalStep::Cordon => {
-                let patch = json!({"spec": {"unschedulable": true}});
+                let patch = CordonPurpose::of_removal(clock::unix_seconds(), limit.as_secs()).build_patch();
                 not_found_to_none(self.api.merge_patch(&node, &patch)).map_err(HostError::from)?;
             }
             RemovalStep::Drain => self.drain_pods(limit, keep_alive)?,

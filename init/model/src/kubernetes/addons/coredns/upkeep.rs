@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::api_objects::{CONTROL_PLANE_LABEL, Node, Object, Pod, api_types};
+use crate::api_objects::{CONTROL_PLANE_LABEL, ManagedFieldsEntry, Node, Object, Pod, api_types};
 use crate::kubernetes::addons::coredns::NAME;
 
 pub const DEPLOYMENT_PATH: &str = "/apis/apps/v1/namespaces/kube-system/deployments/coredns";
@@ -21,7 +21,6 @@ const ADMINS_FIELDS: [(&str, &str); 5] = [
 api_types! {
     /// The part of an object's metadata that says who has set which fields.
     pub struct FieldOwners { managed_fields: Vec<ManagedFieldsEntry> }
-    pub struct ManagedFieldsEntry { manager: String, fields_v1: Value }
 }
 
 /// Takes the replicas and resources out of `wanted` that another field manager than `own` has set in `existing`. A
