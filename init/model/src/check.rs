@@ -51,6 +51,7 @@ pub enum CheckId {
     Registration,
     Addons,
     Cordon,
+    Clock,
     /// A check that is named after a setting or a file, or one of a newer kubeboot.
     #[serde(skip)]
     Other(String),

@@ -3,11 +3,12 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use model::check::CheckId;
 use model::cluster_status::node_checks::{FailingCheck, NodeChecks};
 use model::health::HealthCheckResult;
 use model::paths;
 use serde::Deserialize;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::agent::Agent;
 use crate::cluster::health_checks::read_boot_id;
@@ -38,7 +39,7 @@ struct StatusOutput {
 pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
     let (api, name, boot_id) = (agent.api_client.clone(), agent.this_node.node.name.clone(), read_boot_id(agent.root));
     let mesh = agent.mesh.as_ref().map(MeshController::status_reader);
-    let (mut pause, mut failed_runs) = (MIN_PAUSE, 0_u32);
+    let (mut pause, mut failed_runs, mut runs_with_wrong_clock) = (MIN_PAUSE, 0_u32, 0_u32);
     let mut published: Option<(NodeChecks, Duration)> = None;
     let report = move || {
         // The jitter spreads the runs of machines that were switched on together.
@@ -46,6 +47,12 @@ pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
         let start = clock::monotonic();
         let failing = run_checks().unwrap_or_else(|error| vec![build_status_failure(error.to_string())]);
         failed_runs = if failing.is_empty() { 0 } else { failed_runs.saturating_add(1) };
+        // A node with a wrong clock may reach no API server. Clocks that are set one after the other agree again soon.
+        let wrong_clock = failing.iter().find(|it| it.check == CheckId::Clock);
+        runs_with_wrong_clock = if wrong_clock.is_some() { runs_with_wrong_clock.saturating_add(1) } else { 0 };
+        if let Some(failure) = wrong_clock.filter(|_| runs_with_wrong_clock == 2) {
+            warn!("{}", failure.observed);
+        }
         let node_count = mesh.as_ref().map_or(0, |mesh| mesh.count_members());
         pause = choose_pause(failed_runs, clock::monotonic() - start, node_count);
         let checks = NodeChecks::new(boot_id.clone(), failing);

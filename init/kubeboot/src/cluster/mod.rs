@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it probes the node over the network")]
 
 pub mod addons;
+pub mod clocks;
 pub mod dns;
 pub mod fencing;
 pub mod fleet;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::api_objects::format_node_path;
-use model::certificates::CertificateAuthority;
+use model::certificates::{CertificateAuthority, UnixSeconds};
 use model::cluster_records::NodeRecord;
 use model::token::compute_fingerprint;
 use protocol::enrolment::PORT;
@@ -51,17 +51,26 @@ pub fn probe_address(
 
 /// Returns the name that a worker's agent proves, as it does to admins.
 pub(crate) fn ask_agent(agent: SocketAddr, identity_key: &[u8; 32]) -> Option<String> {
-    let timeouts = ChannelTimeouts { message: PROBE_TIMEOUT, total: PROBE_TIMEOUT };
+    match identify_agent(agent, identity_key, PROBE_TIMEOUT)?.0 {
+        VerifiedNode::Worker { name } => Some(name),
+        VerifiedNode::ControlPlane => None,
+    }
+}
+
+/// Returns which node an agent proves to be, and the time by its clock.
+pub(crate) fn identify_agent(
+    agent: SocketAddr,
+    identity_key: &[u8; 32],
+    timeout: Duration,
+) -> Option<(VerifiedNode, UnixSeconds)> {
+    let timeouts = ChannelTimeouts { message: timeout, total: timeout };
     let mut channel = Channel::connect(&agent, tls::build_client_config().ok()?, timeouts).ok()?;
     let (now, fingerprint, nonce) =
         (clock::unix_seconds(), compute_fingerprint(identity_key), random::generate_bytes());
     let (handshake, hello) = AdminHandshake::start(now, Vec::new(), fingerprint, channel.exporter(), nonce);
     channel.send(&hello).ok()?;
     let proof = channel.receive(handshake.max_message_length()).ok()?;
-    match handshake.identify_server(&proof)? {
-        VerifiedNode::Worker { name } => Some(name),
-        VerifiedNode::ControlPlane => None,
-    }
+    handshake.identify_server(&proof)
 }
 
 /// Looks for the owner whose name is in the kubelet's serving certificate. No request follows the TLS handshake.

@@ -34,6 +34,12 @@ pub enum ValidityState {
 /// UTC is up to 14 hours ahead.
 pub const BACKDATE: u64 = DAY;
 
+/// The largest accepted difference between two clocks, in seconds. It is well below the time by which
+/// certificates are backdated ([`BACKDATE`]), and above any difference between two machines
+/// that ask for the time at boot.
+pub const MAX_CLOCK_SKEW: u64 = 10 * 60;
+const _: () = assert!(MAX_CLOCK_SKEW < BACKDATE);
+
 /// An authority is renewed this many seconds before its end. Kubeconfigs and programs may keep the old certificate
 /// that long.
 const AUTHORITY_RENEWAL_TIME: u64 = 3 * 365 * DAY;

@@ -1,7 +1,7 @@
 //! The verdict on a whole cluster, for `kubeboot status --cluster`: a row for each machine, and what threatens it.
 //!
-//! A control plane asks etcd's members and the mesh, and lists a few kinds of objects. It asks no node, so the cost of
-//! a verdict is that of the lists. Each node publishes its own [`node_checks`].
+//! A control plane asks etcd's members and the mesh, and lists a few kinds of objects. It asks at most a few nodes for
+//! their clocks, so the cost of a verdict is that of the lists. Each node publishes its own [`node_checks`].
 
 mod fleet;
 pub mod metallb;

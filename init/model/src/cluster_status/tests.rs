@@ -12,6 +12,7 @@ use crate::cluster_upgrade::tests::build_report;
 use crate::etcd::quorum::MemberHealth::{Healthy, NoLeader, Unreachable};
 use crate::etcd::quorum::{EtcdReport, RECOVERY_ADVICE};
 use crate::fencing::{ArmedWatchdog, Peer, REPORT_KEY, WatchdogReport};
+use crate::health::clock::ClockReading;
 use crate::release::manifest::Digest;
 use crate::token::NodeRole;
 use crate::volumes::{LocalVolume, VolumeFolder};
@@ -183,6 +184,33 @@ fn cordon_is_a_note_and_neither_a_finding_nor_a_warning() {
     let status = cluster.judge(0);
     assert!(status.findings.is_empty() && status.warnings.is_empty());
     assert_says(&status, &["Note: cordoned nodes, which take no new pods: 1 (a-worker)"]);
+}
+
+#[test]
+fn machine_that_its_clock_has_cut_off_is_neither_removed_nor_recovered() {
+    let read_clocks = |wrong: usize, skew: u64| {
+        let read = |index: usize| ClockReading {
+            name: NAMES[index].to_owned(),
+            address: build_address(index),
+            is_control_plane: index != WORKER,
+            time: 1_800_000_000 - if index == wrong { skew } else { 0 },
+        };
+        Vec::from_iter((0..4).map(read))
+    };
+    let mut cluster = observe_healthy_cluster();
+    cluster.nodes.as_mut().unwrap()[WORKER].row.state = NodeState::NotReady;
+    cluster.clocks = read_clocks(WORKER, 3600);
+    assert_says(&cluster.judge(0), &["switch it on"]);
+    cluster.clocks = read_clocks(WORKER, 365 * 86_400);
+    let of_worker = cluster.judge(0);
+    let etcd = Some(EtcdReport::sample(&[NoLeader, Unreachable, Unreachable]));
+    let clocks = read_clocks(0, 365 * 86_400);
+    let of_control_plane = ClusterObservation { etcd, clocks, ..ClusterObservation::default() }.judge(0);
+    for (status, name, cause) in [(of_worker, "a-worker", Cause::Machine), (of_control_plane, "cp-1", Cause::Quorum)] {
+        assert_eq!(list_causes(&status), [cause, Cause::Check]);
+        assert!(status.findings[1].observed.contains(&format!("the clock of {name} is 365 days behind")));
+        assert!(status.findings.iter().all(|it| it.fix.starts_with(&format!("let {name} reach a time server"))));
+    }
 }
 
 #[test]

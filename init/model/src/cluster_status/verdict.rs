@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use crate::api_objects::Node;
 use crate::certificates::UnixSeconds;
+use crate::check::CheckId;
 use crate::cluster_records::NodeRecord;
 use crate::cluster_status::metallb::{self, AddressPool};
 use crate::cluster_status::node_checks::{FailingCheck, NodeChecks};
@@ -14,6 +15,7 @@ use crate::cluster_upgrade::{NodeFailure, UpgradeState};
 use crate::console_text::limit_text;
 use crate::etcd::quorum::{EtcdReport, MemberHealth, MemberReport};
 use crate::fencing;
+use crate::health::clock::ClockReading;
 use crate::token::NodeRole;
 use crate::volumes::VolumeInventory;
 
@@ -42,6 +44,8 @@ pub struct ClusterObservation {
     pub pools: Vec<AddressPool>,
     pub volumes: VolumeInventory,
     pub upgrade: UpgradeState,
+    /// The clocks of the control planes and of a few workers, if a machine is cut off. It can't report its own checks.
+    pub clocks: Vec<ClockReading>,
     pub unreadable: Vec<String>,
 }
 
@@ -109,6 +113,7 @@ impl ClusterObservation {
         findings.extend(rows.values().filter(|row| !named.contains(&row.name)).filter_map(judge_machine));
         findings
             .extend(self.nodes.iter().flatten().filter(|node| node.is_fenced).map(|node| judge_fence(&node.row.name)));
+        self.judge_clocks(&mut findings);
         self.judge_removals(&mut findings);
         findings.extend(self.write_failure.iter().map(WriteFailure::to_finding));
         findings.extend(self.judge_addresses());
@@ -125,6 +130,23 @@ impl ClusterObservation {
         let mut nodes: Vec<MachineRow> = rows.into_values().collect();
         nodes.sort_by_key(|row| !row.is_control_plane);
         ClusterStatus { nodes, findings, warnings }
+    }
+
+    /// A machine whose clock breaks certificates looks lost, but neither its removal nor a recovery of etcd is needed.
+    fn judge_clocks(&self, findings: &mut Vec<ClusterFinding>) {
+        for reading in &self.clocks {
+            let Some(clock) = reading.compare_with(&self.clocks).filter(|it| it.breaks_certificates) else { continue };
+            let is_on_node = |finding: &ClusterFinding| finding.node.as_ref() == Some(&reading.name);
+            findings.retain(|it| !is_on_node(it) || it.check != Some(CheckId::Clock));
+            for finding in findings.iter_mut() {
+                if is_on_node(finding) || (reading.is_control_plane && finding.cause == Cause::Quorum) {
+                    finding.fix.clone_from(&clock.fix);
+                }
+            }
+            let observed = format!("clock fails on {}: {}", reading.name, clock.observed);
+            let finding = ClusterFinding::new(Cause::Check, observed, clock.fix).on_node(&reading.name);
+            findings.push(ClusterFinding { check: Some(CheckId::Clock), ..finding });
+        }
     }
 
     /// A machine with a revoked key can't return, so only the end of its removal mends what was found about it.

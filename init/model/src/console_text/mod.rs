@@ -81,6 +81,16 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Formats a duration for people, where the exact number of seconds does not matter.
+pub fn format_rough_duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Formats a line that needs attention.
 pub fn format_note(text: &str, colors: ColorMode) -> String {
     format!("{} {}", colors.apply(TextStyle::Note, "[note]"), replace_control_characters(text))

@@ -7,9 +7,10 @@ use crate::health::{HealthCheckResult, NO_DNS_ANSWER};
 fn list_possible_causes(result: &HealthCheckResult) -> &'static [CheckId] {
     match result.check {
         // A machine with these faults can't judge the quorum, and a reboot costs less than a recovery.
-        CheckId::Quorum => &[CheckId::Var, CheckId::Address],
-        CheckId::Etcd => &[CheckId::Var, CheckId::Quorum],
-        CheckId::Api => &[CheckId::Etcd, CheckId::Address],
+        CheckId::Quorum => &[CheckId::Var, CheckId::Address, CheckId::Clock],
+        CheckId::Etcd => &[CheckId::Var, CheckId::Quorum, CheckId::Clock],
+        CheckId::Api => &[CheckId::Etcd, CheckId::Address, CheckId::Clock],
+        CheckId::Authorities => &[CheckId::Clock],
         CheckId::Kubelet | CheckId::Network | CheckId::KubeProxy => &[CheckId::Api],
         CheckId::Flannel => &[CheckId::Network],
         CheckId::PodTraffic => &[CheckId::Address, CheckId::Flannel],
@@ -79,6 +80,14 @@ mod tests {
         let lines = describe_failures(&[("dns", "a"), ("api", "b"), ("etcd", "c"), ("quorum", "lost"), ("disk", "d")]);
         let because = "because the check quorum fails";
         assert_eq!(lines, [because, because, because, "lost", "d"]);
+    }
+
+    #[test]
+    fn wrong_clock_explains_the_api_and_the_quorum() {
+        let because = "because the check clock fails";
+        let of_worker = describe_failures(&[("api", "a"), ("kubelet", "b"), ("clock", "behind")]);
+        let of_control_plane = describe_failures(&[("quorum", "a"), ("etcd", "b"), ("clock", "behind")]);
+        assert_eq!([of_worker, of_control_plane], [[because, because, "behind"]; 2]);
     }
 
     #[test]

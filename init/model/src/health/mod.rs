@@ -5,6 +5,7 @@
 //! names, not just colours.
 
 pub mod causes;
+pub mod clock;
 pub mod control_planes;
 pub mod cordon;
 pub mod dns;

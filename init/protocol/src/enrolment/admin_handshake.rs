@@ -100,10 +100,10 @@ impl AdminHandshake {
         step.unwrap_or_else(AdminStep::Failed)
     }
 
-    /// Returns which node has answered the hello with `proof`, for a caller that wants to know no more.
-    pub fn identify_server(self, proof: &[u8]) -> Option<VerifiedNode> {
+    /// Returns which node has answered the hello with `proof`, and its clock, for a caller that wants no more.
+    pub fn identify_server(self, proof: &[u8]) -> Option<(VerifiedNode, UnixSeconds)> {
         let State::AwaitProof(pending) = self.state else { return None };
-        pending.verify_any_node(self.now, proof).ok().map(|server| server.node)
+        pending.verify_any_node(self.now, proof).ok().map(|server| (server.node, server.time))
     }
 
     fn build_proof(&self, signature: &[u8]) -> AdminProof {

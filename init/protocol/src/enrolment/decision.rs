@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 
 use model::certificates::UnixSeconds;
-use model::certificates::expiry::BACKDATE;
+pub use model::certificates::expiry::MAX_CLOCK_SKEW;
 use model::cluster_records::fleet::is_fleet_name;
 use model::cluster_records::{BOOTSTRAP_WINDOW, NodeRecord, TokenOrigin, TokenRecord};
 use model::cluster_upgrade::plan::MAX_KUBELET_MINOR_SKEW;
@@ -20,12 +20,6 @@ use model::token::{NodeRole, SECRET_LENGTH, compute_fingerprint};
 
 use crate::enrolment::message::{ConnectionPurpose, EnrolmentRequest};
 use crate::enrolment::rejection_reason::{BootstrapWindowEnd, JoinTokenError, RejectionReason};
-
-/// The largest accepted difference between two clocks, in seconds. It is well below the time by which
-/// certificates are backdated (`certificates::expiry::BACKDATE`), and above any difference between two machines
-/// that ask for the time at boot.
-pub const MAX_CLOCK_SKEW: u64 = 10 * 60;
-const _: () = assert!(MAX_CLOCK_SKEW < BACKDATE);
 
 /// What the server looks up for one enrolment request.
 #[derive(Debug, Clone, PartialEq, Eq)]

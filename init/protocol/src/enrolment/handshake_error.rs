@@ -8,14 +8,14 @@ use model::cluster_records::statement::StatementError;
 use model::cluster_status::webhook;
 use model::cluster_upgrade::plan::MAX_KUBELET_MINOR_SKEW;
 use model::codec::DecodeError;
-use model::console_text::ErrorReport;
+use model::console_text::{ErrorReport, format_rough_duration};
 use model::release::ReleaseVersion;
 use model::token::{NodeRole, TokenKind};
 
 use crate::enrolment::admin_handshake::VerifiedNode;
 use crate::enrolment::api_server_releases::ReleaseRange;
 use crate::enrolment::message::{ConnectionPurpose, ProtocolVersions, Rejection};
-use crate::enrolment::rejection_reason::{describe_claim, describe_role, format_duration};
+use crate::enrolment::rejection_reason::{describe_claim, describe_role};
 
 /// Why a server did not prove that it belongs to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -360,7 +360,7 @@ fn explain_wrong_token_kind(role: NodeRole, token_kind: TokenKind) -> Explanatio
 
 fn explain_clock_skew(local_time: UnixSeconds, server_time: UnixSeconds) -> Explanation {
     let direction = if local_time < server_time { "behind" } else { "ahead of" };
-    let difference = format_duration(local_time.abs_diff(server_time));
+    let difference = format_rough_duration(local_time.abs_diff(server_time));
     explain(
         format!("this machine's clock is {difference} {direction} the cluster's"),
         &["set the clock: the machine's own in its firmware or hypervisor, or give a time server with ntp in \
@@ -426,7 +426,10 @@ fn explain_invalid_statement(name: &str, error: StatementError, context: &Handsh
     let server = context.server;
     match error {
         StatementError::Expired { ago } => explain(
-            format!("the cluster's statement about the worker {name} at {server} expired {} ago", format_duration(ago)),
+            format!(
+                "the cluster's statement about the worker {name} at {server} expired {} ago",
+                format_rough_duration(ago)
+            ),
             &[
                 "a removed worker gets no new statement; one that reaches a control plane again gets one within half an \
                  hour: see kubeboot members at a control plane",

@@ -6,6 +6,7 @@ use model::certificates::UnixSeconds;
 use model::cluster_records::NodeRecord;
 use model::cluster_records::objects::format_time;
 use model::codec::DecodeError;
+use model::console_text::format_rough_duration;
 use model::facts::NameProblem;
 use model::release::ReleaseVersion;
 use model::token::NodeRole;
@@ -28,7 +29,7 @@ pub enum JoinTokenError {
     #[error("its token admits a {}", describe_role(*.0))]
     WrongRole(NodeRole),
     /// It has expired.
-    #[error("its token expired {} ago", format_duration(*.ago))]
+    #[error("its token expired {} ago", format_rough_duration(*.ago))]
     Expired {
         /// How many seconds ago.
         ago: u64,
@@ -184,9 +185,9 @@ pub enum RejectionReason {
     /// The clocks differ too much.
     #[error(
         "its clock is {} {} this server's; at most {} are allowed",
-        format_duration(server_time.abs_diff(*client_time)),
+        format_rough_duration(server_time.abs_diff(*client_time)),
         if client_time < server_time { "behind" } else { "ahead of" },
-        format_duration(MAX_CLOCK_SKEW)
+        format_rough_duration(MAX_CLOCK_SKEW)
     )]
     ClockSkew {
         /// The server's clock.
@@ -291,15 +292,5 @@ pub(super) fn describe_claim(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Worker => "still answers",
         NodeRole::ControlPlane => "keeps it even while it is down",
-    }
-}
-
-/// Formats a duration for people, where the exact number of seconds does not matter.
-pub(super) fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
     }
 }

@@ -15,11 +15,14 @@ use model::cluster_status::verdict::{ClusterObservation, ObservedNode, WriteFail
 use model::cluster_status::webhook::{CONFIGURATION_KINDS, WebhookConfiguration};
 use model::cluster_status::{ClusterStatus, MachineRow, NodeState};
 use model::console_text::limit_text;
+use model::etcd::quorum::MemberHealth;
+use model::health::clock::ClockReading;
 use model::volumes::VolumeInventory;
 use serde_json::{Value, json};
 
 use crate::api_client::config_maps::{CONFIG_MAPS_PATH, find_blocking_webhook};
 use crate::api_client::{ApiClient, ApiError, conflict_to_none};
+use crate::cluster::clocks::{read_other_clocks, read_own_clock};
 use crate::cluster::{fleet, metallb, volumes};
 use crate::etcd;
 use crate::mesh::members_socket::load_mesh_view;
@@ -67,7 +70,21 @@ pub fn gather_cluster_status(root: &SystemRoot, this_node: &ThisNode) -> Cluster
         ..MachineRow::default()
     });
     seen.mesh = members.collect();
+    seen.clocks = read_clocks(root, this_node, &seen);
     seen.judge(clock::unix_seconds())
+}
+
+/// Asks nobody while all machines can report their own clocks.
+fn read_clocks(root: &SystemRoot, this_node: &ThisNode, seen: &ClusterObservation) -> Vec<ClockReading> {
+    let rows = seen.nodes.iter().flatten().map(|node| &node.row);
+    let unready: BTreeSet<&str> = rows.filter(|row| row.state != NodeState::Ready).map(|row| &*row.name).collect();
+    let mut members = seen.etcd.iter().flat_map(|etcd| &etcd.members);
+    if unready.is_empty() && seen.api_problem.is_none() && members.all(|it| it.health == MemberHealth::Healthy) {
+        return Vec::new();
+    }
+    let mut clocks = read_other_clocks(root, this_node, |name| unready.contains(name));
+    clocks.push(read_own_clock(this_node));
+    clocks
 }
 
 fn keep_readable<T>(unreadable: &mut Vec<String>, what: &str, result: Result<T, HostError>) -> Option<T> {

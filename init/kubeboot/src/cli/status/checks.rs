@@ -9,6 +9,7 @@ use model::cluster_upgrade::object::{self, UpgradeObject};
 use model::cluster_upgrade::view::summarize_upgrade;
 use model::etcd::quorum::EtcdReport;
 use model::etcd::quorum_check::check_quorum;
+use model::health::clock::{WrongClock, is_comparison_due};
 use model::health::control_planes::ControlPlane;
 use model::health::{self, HealthCheckResult, causes, network_policies, var};
 use model::kubernetes::addons::policies;
@@ -16,6 +17,7 @@ use model::settings::NetworkBackend;
 
 use crate::api_client::ApiClient;
 use crate::cli::status::{Status, upkeep};
+use crate::cluster::clocks::{read_other_clocks, read_own_clock};
 use crate::cluster::health_checks::HealthObserver;
 use crate::cluster::pod_traffic::check_pod_traffic;
 use crate::etcd;
@@ -50,12 +52,30 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
     if own_node.is_some_and(|node| node.spec.unschedulable) {
         status.upkeep.extend(api.and_then(|api| upkeep::check_cordon(root, api, &this_node.node.name)));
     }
-    match api {
-        Some(api) => add_cluster_status(root, this_node, api, status),
-        None => status.problems.push("the cluster's control planes are not known: no API server is ready".to_owned()),
+    let control_planes = api.map(|api| add_cluster_status(root, this_node, api, status));
+    if api.is_none() {
+        status.problems.push("the cluster's control planes are not known: no API server is ready".to_owned());
     }
-    causes::assign_causes(status.checks.iter_mut().chain(&mut status.upkeep));
+    let wrong_clock = find_wrong_clock(root, this_node, status, control_planes.as_deref());
+    let may_be_cause = wrong_clock.as_ref().is_some_and(|clock| clock.breaks_certificates);
+    let wrong_clock = wrong_clock.map(|clock| format!("{}. Fix: {}", clock.observed, clock.fix));
+    status.upkeep.extend(wrong_clock.map(|text| HealthCheckResult::new(CheckId::Clock, Err(text))));
+    let upkeep = status.upkeep.iter_mut().filter(|result| may_be_cause || result.check != CheckId::Clock);
+    causes::assign_causes(status.checks.iter_mut().chain(upkeep));
     causes::add_fixes(&mut status.checks, &this_node.node.name, this_node.is_control_plane());
+}
+
+/// `control_planes` are none if no API server is ready, which a wrong clock may explain.
+fn find_wrong_clock(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    status: &Status,
+    control_planes: Option<&[Node]>,
+) -> Option<WrongClock> {
+    let is_due = control_planes.is_none_or(|nodes| is_comparison_due(&this_node.node.name, status.now, nodes));
+    let others = if is_due { read_other_clocks(root, this_node, |_| false) } else { Vec::new() };
+    let own = read_own_clock(this_node);
+    own.compare_with(&others).or_else(|| own.compare_with_authorities(&status.certificates))
 }
 
 /// Asks etcd's members beside the node's own programs: without a quorum, both take their whole time.
@@ -75,7 +95,8 @@ fn run_health_checks(root: &SystemRoot, this_node: &ThisNode, observer: &mut Hea
     quorum.map(|outcome| HealthCheckResult::new(CheckId::Quorum, outcome)).into_iter().chain(checks).collect()
 }
 
-fn add_cluster_status(root: &SystemRoot, this_node: &ThisNode, api: &ApiClient, status: &mut Status) {
+/// Returns the Nodes of the control planes.
+fn add_cluster_status(root: &SystemRoot, this_node: &ThisNode, api: &ApiClient, status: &mut Status) -> Vec<Node> {
     let control_planes: Vec<Node> = api
         .list(&format!("{NODES_PATH}?labelSelector={CONTROL_PLANE_LABEL}"))
         .inspect_err(|error| status.problems.push(format!("the cluster's control planes are not known: {error}")))
@@ -105,4 +126,5 @@ fn add_cluster_status(root: &SystemRoot, this_node: &ThisNode, api: &ApiClient, 
         Ok(outcome) => status.checks.extend(outcome.map(|it| HealthCheckResult::new(CheckId::PodTraffic, it))),
         Err(error) => status.problems.push(format!("the pod traffic to other nodes is not checked: {error}")),
     }
+    control_planes
 }
