@@ -42,7 +42,7 @@ pub fn drain_this_node(
         files::write_atomic(&root.path(paths::CORDON_MARKER), b"", 0o600).context(paths::CORDON_MARKER)?;
         api.merge_patch(&path, &CordonPurpose::Maintenance.build_patch()).context("can't cordon the node")?;
     }
-    drain_node(&ApiNodePods { api: &api, node: &this_node.node.name }, limit, keep_alive)
+    drain_node(&ApiNodePods { api: &api, node: &this_node.node.name, is_removal: false }, limit, keep_alive)
 }
 
 /// Cordons the node while its `/var` is read-only, and undoes that afterwards.

@@ -32,6 +32,8 @@ pub(in crate::cluster) trait NodePods {
 pub(in crate::cluster) struct ApiNodePods<'a> {
     pub(in crate::cluster) api: &'a ApiClient,
     pub(in crate::cluster) node: &'a str,
+    /// A removal leaves out the drain of a node that is not Ready. A machine that was just lost gets there during it.
+    pub(in crate::cluster) is_removal: bool,
 }
 
 impl NodePods for ApiNodePods<'_> {
@@ -41,7 +43,8 @@ impl NodePods for ApiNodePods<'_> {
         if pods.iter().any(|pod| var::is_overdue(pod, now)) {
             let path = format!("{NODES_PATH}?fieldSelector=metadata.name%3D{}", self.node);
             let nodes: Vec<Node> = self.api.list_with_timeout(&path, end.saturating_sub(self.now()))?;
-            if nodes.iter().any(|node| node.metadata.annotations.contains_key(var::READ_ONLY_ANNOTATION)) {
+            let is_read_only = |node: &Node| node.metadata.annotations.contains_key(var::READ_ONLY_ANNOTATION);
+            if nodes.iter().any(|node| is_read_only(node) || (self.is_removal && !node.is_ready())) {
                 pods.retain(|pod| !var::is_overdue(pod, now));
             }
         }
@@ -160,15 +163,22 @@ mod tests {
     use crate::cluster::node_removal::draining::*;
 
     #[test]
-    fn overdue_pod_has_left_only_a_node_with_a_read_only_var() {
+    fn overdue_pod_has_left_only_a_node_with_a_read_only_var_or_a_lost_one_that_is_removed() {
         let pods = json!({"items": [{"metadata": {"name": "web", "deletionTimestamp": "2001-01-01T00:00:00Z"}}]});
-        let read_only = json!({"items": [{"metadata": {"annotations": {var::READ_ONLY_ANNOTATION: ""}}}]});
-        let answers = [pods.clone(), json!({"items": [{}]}), pods, read_only];
-        let authority = create_authority();
-        let (url, _server) = start_server(&authority, answers.map(|list| (200, list)).into());
-        let api = create_client(&authority, &url);
-        let count_pods = || ApiNodePods { api: &api, node: "w-1" }.list_remaining(API_CALL_TIMEOUT).unwrap().len();
-        assert_eq!([count_pods(), count_pods()], [1, 0]);
+        let read_only = json!({"metadata": {"annotations": {var::READ_ONLY_ANNOTATION: ""}}});
+        let with_ready = |status| json!({"status": {"conditions": [{"type": "Ready", "status": status}]}});
+        for (node, is_removal, expected) in [
+            (read_only, false, 0),
+            (with_ready("True"), true, 1),
+            (with_ready("Unknown"), false, 1),
+            (with_ready("Unknown"), true, 0),
+        ] {
+            let authority = create_authority();
+            let (url, _server) = start_server(&authority, vec![(200, pods.clone()), (200, json!({"items": [node]}))]);
+            let api = create_client(&authority, &url);
+            let remaining = ApiNodePods { api: &api, node: "w-1", is_removal }.list_remaining(API_CALL_TIMEOUT);
+            assert_eq!(remaining.unwrap().len(), expected, "{node}, removal: {is_removal}");
+        }
     }
 
     /// A node's pods, behind an API server with simulated delays.

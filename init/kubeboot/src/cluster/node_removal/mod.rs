@@ -136,12 +136,14 @@ impl ClusterNodeRemoval {
 
     fn drain_pods(&self, limit: Duration, keep_alive: KeepAlive) -> Result<(), RemovalStepError> {
         let node = &self.facts.name;
-        drain_node(&ApiNodePods { api: &self.api, node }, limit, keep_alive).map_err(|error| match error {
-            RemovalStepError::Failed(error) => RemovalStepError::Failed(error.advise(format!(
-                "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its \
+        drain_node(&ApiNodePods { api: &self.api, node, is_removal: true }, limit, keep_alive).map_err(|error| {
+            match error {
+                RemovalStepError::Failed(error) => RemovalStepError::Failed(error.advise(format!(
+                    "The node stays cordoned, and pods that moved stay where they are. To remove it without moving its \
                  pods, use --without-drain. To let pods run on it again: kubectl uncordon {node}"
-            ))),
-            aborted => aborted,
+                ))),
+                aborted => aborted,
+            }
         })
     }
 }
