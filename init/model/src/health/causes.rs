@@ -8,10 +8,11 @@ fn list_possible_causes(result: &HealthCheckResult) -> &'static [CheckId] {
     match result.check {
         // A machine with these faults can't judge the quorum, and a reboot costs less than a recovery.
         CheckId::Quorum => &[CheckId::Var, CheckId::Address, CheckId::Clock],
-        CheckId::Etcd => &[CheckId::Var, CheckId::Quorum, CheckId::Clock],
+        CheckId::Etcd => &[CheckId::Var, CheckId::Address, CheckId::Quorum, CheckId::Clock],
         CheckId::Api => &[CheckId::Etcd, CheckId::Address, CheckId::Clock],
         CheckId::Authorities => &[CheckId::Clock],
-        CheckId::Kubelet | CheckId::Network | CheckId::KubeProxy => &[CheckId::Api],
+        CheckId::Kubelet | CheckId::Network => &[CheckId::Api, CheckId::Registration],
+        CheckId::KubeProxy => &[CheckId::Api],
         CheckId::Flannel => &[CheckId::Network],
         CheckId::PodTraffic => &[CheckId::Address, CheckId::Flannel],
         CheckId::SystemPods if result.observed == NO_DNS_ANSWER => &[CheckId::Dns],
@@ -88,6 +89,14 @@ mod tests {
         let of_worker = describe_failures(&[("api", "a"), ("kubelet", "b"), ("clock", "behind")]);
         let of_control_plane = describe_failures(&[("quorum", "a"), ("etcd", "b"), ("clock", "behind")]);
         assert_eq!([of_worker, of_control_plane], [[because, because, "behind"]; 2]);
+    }
+
+    #[test]
+    fn lost_address_and_deleted_node_are_not_blamed_on_programs() {
+        let because = "because the check address fails";
+        assert_eq!(describe_failures(&[("etcd", "a"), ("api", "b"), ("address", "gone")]), [because, because, "gone"]);
+        let lines = describe_failures(&[("kubelet", "a"), ("registration", "deleted")]);
+        assert_eq!(lines, ["because the check registration fails", "deleted"]);
     }
 
     #[test]
