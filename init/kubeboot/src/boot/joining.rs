@@ -16,7 +16,7 @@ use model::plan::joined_node_spec::split_at_enrolment;
 use model::settings::{Settings, join_with_commas, name_ip_family, validate_known_inputs};
 use model::sources::parse_sources;
 use model::timeline::{EventKind, StepOutcome};
-use model::token::{JoinToken, Token, TokenKind, compute_fingerprint};
+use model::token::{JoinToken, NodeRole, Token, TokenKind, compute_fingerprint};
 use protocol::discovery::console_text as discovery_text;
 use protocol::enrolment::join_attempt::ServerAddress;
 use protocol::enrolment::join_handshake::Credential;
@@ -239,7 +239,10 @@ fn diagnose_failure(
 
 /// Returns the credential of a returning node, and the control planes to ask.
 fn load_node_credential(root: &SystemRoot, member: &JoinedNode) -> Result<(Credential, Vec<ServerAddress>), HostError> {
-    Ok((Credential::NodeKey(read_cluster_record(root)?), list_known_servers(root, &member.settings.join)))
+    let mut servers = list_known_servers(root, &member.settings.join);
+    // A worker may have got a control plane's old address, where its own `kubeboot waiting` would answer.
+    servers.retain(|server| member.role != NodeRole::Worker || server.host != member.spec.node.address.to_string());
+    Ok((Credential::NodeKey(read_cluster_record(root)?), servers))
 }
 
 fn build_enrolment_client(

@@ -122,10 +122,12 @@ impl JoinAttemptError {
         match self {
             JoinAttemptError::NameNotResolved { .. } | JoinAttemptError::Unreachable { .. } => true,
             // A control plane also says that it is busy if its API server does not start, perhaps never.
+            // A machine that can't prove itself may just have got a control plane's old address.
             JoinAttemptError::HandshakeFailed { error, .. } => {
                 matches!(
                     error,
-                    HandshakeError::Rejected { rejection: Rejection::Busy, .. }
+                    HandshakeError::InvalidServerProof(_)
+                        | HandshakeError::Rejected { rejection: Rejection::Busy, .. }
                         | HandshakeError::UnverifiedRejection(Rejection::Busy)
                 )
             }
@@ -382,13 +384,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_missing_or_busy_server_is_inconclusive() {
+    fn only_a_missing_busy_or_foreign_server_is_inconclusive() {
         let rejected = |rejection| HandshakeError::Rejected { rejection, local_time: 0, server_time: 0 };
         for (error, is_inconclusive) in [
             (JoinAttemptError::NameNotResolved { name: "a".into(), reason: "no such host".into() }, true),
             (JoinAttemptError::Unreachable { server: "a:1".into(), reason: "no route".into() }, true),
             (handshake_failed("a:1", rejected(Rejection::Busy)), true),
             (handshake_failed("a:1", HandshakeError::UnverifiedRejection(Rejection::Busy)), true),
+            (handshake_failed("a:1", HandshakeError::InvalidServerProof(ServerProofError::Fingerprint)), true),
             (handshake_failed("a:1", rejected(Rejection::NameTaken)), false),
             (JoinAttemptError::InvalidSettings { server: "a:1".into(), reason: "format 2".into() }, false),
         ] {
