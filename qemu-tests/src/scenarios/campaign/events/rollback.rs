@@ -1,17 +1,21 @@
-//! A rollback of the cluster's upgrade, or of one machine. If there is nothing to undo, a machine is upgraded first.
+//! A rollback of the cluster's upgrade, or of one machine. If there is nothing to undo, an upgrade begins first.
 
 use anyhow::{Result, ensure};
 use model::slots::SlotState;
 
-use super::upgrade::upgrade_node;
-use super::{Cluster, Event, Step};
+use super::upgrade::{begin_cluster_upgrade, upgrade_node};
+use super::{Cluster, Event, Step, hold};
 use crate::scenarios::campaign::admin::{TRIES, WORK_TIMEOUT, insist};
 use crate::scenarios::campaign::node::Node;
 
 pub(super) const EVENT: Event = Event { name: "rollback", variants: &["node", "cluster"], run };
 
 fn run(cluster: &Cluster, step: &Step) -> Result<()> {
-    if step.variant == "cluster" && has_cluster_upgrade(cluster) {
+    if step.variant == "cluster" {
+        if !has_cluster_upgrade(cluster) {
+            begin_cluster_upgrade(cluster, false)?;
+            hold(step);
+        }
         cluster.command_cluster(&["rollback", "--cluster"], WORK_TIMEOUT)?;
         cluster.follow_rollout("upgrade");
         return Ok(());
