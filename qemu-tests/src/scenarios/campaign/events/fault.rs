@@ -17,7 +17,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time, the healing takes the repair over.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Describes a fault. It stays until a fix contains `asked_by`, or without that for the step's time.
+/// Describes a fault. It stays for the step's time, and with `asked_by` until a fix contains that text.
 pub(super) fn build_fault(
     description: String,
     asked_by: Option<&str>,
@@ -33,6 +33,7 @@ pub(super) fn play_fault(cluster: &Cluster, step: &Step, fault: LastingFault, be
         cluster.timeline.note(&fault.description);
         if !fault.asked_by.is_empty() {
             lock(&cluster.ledger).lasting_faults.push(fault);
+            hold(step);
             return Ok(());
         }
         hold(step);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::fault::{CARD, cycle_power};
-use super::{Cluster, Event, Step};
+use super::{Cluster, Event, Step, hold};
 use crate::machine::network::GATEWAY_ADDRESS;
 use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::node::{Node, Power};
@@ -35,7 +35,7 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
     } else {
         // The printed fix is a command, so the ledger needs no repair.
         let change = format!("ip address del {old}/24 dev {CARD}; ip address add {new}/24 dev {CARD}");
-        node.run_script(&format!("{change}; ip route replace default via {GATEWAY_ADDRESS}")).map(drop)
+        node.run_script(&format!("{change}; ip route replace default via {GATEWAY_ADDRESS}")).map(|_| hold(step))
     };
     // The machine must not stay at an address where the campaign no longer looks for it.
     moved.or_else(|error| {

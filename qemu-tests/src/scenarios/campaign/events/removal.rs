@@ -56,5 +56,5 @@ pub(in crate::scenarios::campaign) fn remove_node(cluster: &Cluster, node: &Node
     // Without --reboot: the machine's settings would let it join again, or found a second cluster.
     let reset = (variant == "reset").then(|| cluster.command(node, &["reset", "--yes"], QUERY_TIMEOUT));
     cluster.discard_node(node);
-    reset.transpose().map(drop)
+    reset.transpose()?.map(Answer::require_success).transpose().map(drop)
 }

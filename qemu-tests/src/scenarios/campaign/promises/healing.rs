@@ -104,7 +104,8 @@ impl Healing {
         let faults = list_faults(cluster);
         let has_passed_long = self.passes_since.is_some_and(|since| since.elapsed() >= NOTICE_TIME);
         if survey.complaints.is_empty() && faults.is_empty() {
-            let Err(error) = probe_nodes(cluster, PROBE_TIMEOUT) else { return Ok(true) };
+            // `status` may notice a recent fault meanwhile.
+            let Err(error) = probe_nodes(cluster, PROBE_TIMEOUT) else { return Ok(self.is_quiet(cluster)) };
             let failure = format!("{error:#}");
             cluster.timeline.note(format!("the probe fails: {failure}"));
             if self.is_quiet(cluster) || self.is_out_of_time() {
@@ -203,7 +204,8 @@ impl Healing {
             STALL_TIME
         };
         let last_boot = self.boots.values().max().copied().unwrap_or(self.start);
-        self.last_change.max(last_boot).elapsed() >= limit
+        let last_failure = self.fixer.find_last_failure().unwrap_or(self.start);
+        self.last_change.max(last_boot).max(last_failure).elapsed() >= limit
     }
 
     /// `status` may pass beside a fault that harms no pod and no join, but not beside a missing machine of the cluster.

@@ -170,6 +170,11 @@ impl Fixer {
             && self.attempts.values().all(|it| it.has_succeeded || it.time.elapsed() >= 2 * RETRY_PAUSE)
     }
 
+    /// Returns when a command has last failed that will be tried again.
+    pub(super) fn find_last_failure(&self) -> Option<Instant> {
+        self.attempts.values().filter(|it| !it.has_succeeded && it.failures < MAX_FAILURES).map(|it| it.time).max()
+    }
+
     /// Describes a complaint, with all that was read and tried for it.
     pub(super) fn describe_trail(&self, complaint: &Complaint) -> String {
         let trail = self.trails.get(&complaint.key).map(|lines| lines.join("\n")).unwrap_or_default();
@@ -195,7 +200,7 @@ fn find_repair(cluster: &Cluster, lead: &Lead) -> Option<Choice> {
     let ledger = lock(&cluster.ledger);
     ledger.lasting_faults.iter().find_map(|fault| {
         let text = fault.asked_by.iter().find(|text| lead.is_printed && lead.fix.contains(text.as_str()))?;
-        let clause = lead.fix.split([',', '.', ';']).find(|part| part.contains(text.as_str())).unwrap_or(text);
+        let clause = lead.fix.split(['.', ';']).find(|part| part.contains(text.as_str())).unwrap_or(text);
         let (action, clause) = (Action::Repair(fault.description.clone()), clause.trim().to_owned());
         Some(Choice { action, lead: lead.clone(), clause })
     })
