@@ -70,7 +70,9 @@ pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
 /// `failed_runs` counts the runs since all checks last passed, and `cost` is the time of the last one.
 fn choose_pause(failed_runs: u32, cost: Duration, node_count: usize) -> Duration {
     let usual = if matches!(failed_runs, 1..=2) { MIN_PAUSE * failed_runs } else { IDLE_PAUSE };
-    usual.max(cost * COST_FACTOR).max(PAUSE_PER_NODE * node_count as u32).min(MAX_PAUSE)
+    // A check that fails has often waited for its timeout, and its report stands until the next run.
+    let when_busy = if failed_runs == 0 { cost * COST_FACTOR } else { (cost * COST_FACTOR).min(IDLE_PAUSE) };
+    usual.max(when_busy).max(PAUSE_PER_NODE * node_count as u32).min(MAX_PAUSE)
 }
 
 /// A process of its own gives the memory back, and can be killed if a disk or a server hangs.
@@ -105,7 +107,8 @@ mod tests {
     fn checks_run_less_often_on_a_busy_machine_and_in_a_large_cluster() {
         let choose = |failed_runs, cost, nodes| choose_pause(failed_runs, Duration::from_secs(cost), nodes).as_secs();
         assert_eq!([0, 1, 2, 3, 1000].map(|failed_runs| choose(failed_runs, 1, 3)), [60, 15, 30, 60, 60]);
-        assert_eq!([choose(1, 13, 3), choose(1, 180, 3)], [130, 300]);
+        assert_eq!([choose(0, 13, 3), choose(0, 180, 3)], [130, 300]);
+        assert_eq!([choose(1, 4, 3), choose(1, 25, 3), choose(9, 180, 3)], [40, 60, 60], "a failure ends soon");
         assert_eq!([choose(0, 1, 1000), choose(1, 1, 1000), choose(1, 1, 5000)], [60, 60, 300]);
     }
 
