@@ -34,15 +34,21 @@ pub fn drain_this_node(
     keep_alive: KeepAlive,
 ) -> Result<(), RemovalStepError> {
     let api = this_node.api_client(root).context("can't cordon the node")?;
-    let path = format_node_path(&this_node.node.name);
+    let name = &this_node.node.name;
     if find_write_error(root).is_some() {
-        update_var_cordon(&api, &this_node.node.name, true).context("can't cordon the node")?;
-    } else if !api.read::<Node>(&path).context("can't cordon the node")?.spec.unschedulable {
+        update_var_cordon(&api, name, true).context("can't cordon the node")?;
+    } else if needs_cordon(&api, name).context("can't cordon the node")? {
         // Without the marker, a node that an admin has cordoned stays so.
         files::write_atomic(&root.path(paths::CORDON_MARKER), b"", 0o600).context(paths::CORDON_MARKER)?;
-        api.merge_patch(&path, &CordonPurpose::Maintenance.build_patch()).context("can't cordon the node")?;
+        let patch = CordonPurpose::Maintenance.build_patch();
+        api.merge_patch(&format_node_path(name), &patch).context("can't cordon the node")?;
     }
-    drain_node(&ApiNodePods { api: &api, node: &this_node.node.name, is_removal: false }, limit, keep_alive)
+    drain_node(&ApiNodePods { api: &api, node: name, is_removal: false }, limit, keep_alive)
+}
+
+/// A machine whose Node was deleted gets no pods, and a reboot is what registers it again.
+fn needs_cordon(api: &ApiClient, name: &str) -> Result<bool, ApiError> {
+    Ok(api.read_node(name)?.is_some_and(|node| !node.spec.unschedulable))
 }
 
 /// Cordons the node while its `/var` is read-only, and undoes that afterwards.
@@ -107,6 +113,15 @@ mod tests {
 
     use crate::api_client::fake_server::{create_authority, create_client, start_server};
     use crate::cluster::maintenance::*;
+
+    #[test]
+    fn deleted_node_needs_no_cordon_before_its_reboot() {
+        let answers = vec![(200, json!({})), (200, json!({"spec": {"unschedulable": true}})), (404, json!({}))];
+        let authority = create_authority();
+        let (url, _server) = start_server(&authority, answers);
+        let api = create_client(&authority, &url);
+        assert_eq!([(); 3].map(|()| needs_cordon(&api, "w-1").unwrap()), [true, false, false]);
+    }
 
     #[test]
     fn node_is_cordoned_once_while_var_is_read_only() {

@@ -11,9 +11,8 @@ fn list_possible_causes(result: &HealthCheckResult) -> &'static [CheckId] {
         CheckId::Etcd => &[CheckId::Var, CheckId::Address, CheckId::Quorum, CheckId::Clock],
         CheckId::Api => &[CheckId::Etcd, CheckId::Address, CheckId::Clock],
         CheckId::Authorities => &[CheckId::Clock],
-        CheckId::Kubelet | CheckId::Network => &[CheckId::Api, CheckId::Registration],
-        CheckId::KubeProxy => &[CheckId::Api],
-        CheckId::Flannel => &[CheckId::Network],
+        CheckId::Kubelet | CheckId::Network | CheckId::KubeProxy => &[CheckId::Api, CheckId::Registration],
+        CheckId::Flannel => &[CheckId::Network, CheckId::Registration],
         CheckId::PodTraffic => &[CheckId::Address, CheckId::Flannel],
         CheckId::SystemPods if result.observed == NO_DNS_ANSWER => &[CheckId::Dns],
         CheckId::StaticPods | CheckId::SystemPods | CheckId::Addons => &[CheckId::Var, CheckId::Api],
@@ -95,8 +94,9 @@ mod tests {
     fn lost_address_and_deleted_node_are_not_blamed_on_programs() {
         let because = "because the check address fails";
         assert_eq!(describe_failures(&[("etcd", "a"), ("api", "b"), ("address", "gone")]), [because, because, "gone"]);
-        let lines = describe_failures(&[("kubelet", "a"), ("registration", "deleted")]);
-        assert_eq!(lines, ["because the check registration fails", "deleted"]);
+        let lines = describe_failures(&[("kubelet", "a"), ("kube-proxy", "b"), ("registration", "deleted")]);
+        let because = "because the check registration fails";
+        assert_eq!(lines, [because, because, "deleted"]);
     }
 
     #[test]
