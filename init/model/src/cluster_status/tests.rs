@@ -214,6 +214,16 @@ fn machine_that_its_clock_has_cut_off_is_neither_removed_nor_recovered() {
 }
 
 #[test]
+fn old_report_of_a_lost_quorum_advises_no_recovery_of_a_member_that_works() {
+    let mut cluster = observe_healthy_cluster();
+    let checks = build_checks("now", &[("quorum", "etcd has no quorum. Fix: kubeboot etcd recover")]);
+    cluster.nodes.as_mut().unwrap()[0] = observe_node(0, Some("0.2.0"), &checks);
+    let status = cluster.judge(0);
+    assert_eq!(list_causes(&status), [Cause::Check]);
+    assert!(status.findings[0].fix.starts_with("wait a minute") && !status.render().contains("recover"));
+}
+
+#[test]
 fn outdated_checks_never_count_as_passed() {
     let rolled_back = judge_worker(None, &build_checks("now", &[]));
     let row = &rolled_back.nodes[WORKER];

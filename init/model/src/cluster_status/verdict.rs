@@ -325,11 +325,12 @@ fn judge_checks(row: &MachineRow, checks: Option<&[FailingCheck]>, owes_checks: 
     let judge = |FailingCheck { check, observed }: &FailingCheck| {
         let fix = format!("see all its checks: {}", status());
         let (observed, fix) = split_fix(observed, &fix);
-        let finding = ClusterFinding::new(
-            Cause::Check,
-            format!("{check} fails on {name}: {observed}"),
-            direct_fix(fix, row.address),
-        );
+        // The report is older than the member's own answer, and its fix would be a recovery that loses writes.
+        let fix = match *check == CheckId::Quorum && row.etcd == Some(MemberHealth::Healthy) {
+            true => format!("wait a minute, because its member of etcd works again. Or ask it: {}", status()),
+            false => direct_fix(fix, row.address),
+        };
+        let finding = ClusterFinding::new(Cause::Check, format!("{check} fails on {name}: {observed}"), fix);
         ClusterFinding { check: Some(check.clone()), ..finding.on_node(name) }
     };
     match checks {
