@@ -20,6 +20,8 @@ const MAX_TIMEOUTS: u32 = 3;
 
 /// How long the committed release may fail checks that depend on other nodes, once everything else works.
 const COMPARISON_GRACE: Duration = Duration::from_secs(60);
+/// No pod on another node can make these crash.
+const LOCAL_PROGRAMS: [&str; 3] = ["containerd", "etcd", "kubelet"];
 /// How long a healthy node may take to put a setting into effect. The API server asks an issuer every 10 s.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
 /// A longer time between two observations shows that the machine was paused. Its Node is then no longer Ready.
@@ -80,6 +82,8 @@ pub struct Trial {
     time_without_cluster: Duration,
     /// For a comparison: the rest of [`COMPARISON_GRACE`].
     grace: Option<Duration>,
+    /// For a comparison: whether checks that depend on other nodes say nothing about the suspect's failure.
+    ignores_other_nodes: bool,
 }
 
 /// A trial makes progress when a check that has failed in it passes. Each check counts once, so one that comes and goes
@@ -122,6 +126,7 @@ impl Trial {
             last_disturbance: None,
             time_without_cluster: Duration::ZERO,
             grace: None,
+            ignores_other_nodes: false,
         }
     }
 
@@ -134,6 +139,9 @@ impl Trial {
         match cause {
             FailureCause::Timeout { .. } => {
                 Trial { deadline: (trial.timeout * 3 / 4).saturating_sub(swap_back), progress: None, ..trial }
+            }
+            FailureCause::Crash { program } => {
+                Trial { ignores_other_nodes: LOCAL_PROGRAMS.contains(&program.as_str()), ..trial }
             }
             _ => trial,
         }
@@ -172,7 +180,8 @@ impl Trial {
             self.deadline = self.deadline.max((now + self.timeout / 2).min(self.timeout * MAX_TIMEOUTS));
         }
         self.lacks_effect_since = seen.lacks_effect.then(|| self.lacks_effect_since.unwrap_or(now));
-        let Some(problem) = seen.describe_problem() else {
+        let is_excused = self.ignores_other_nodes && seen.crashes.is_empty() && seen.fails_only_remotely();
+        let Some(problem) = seen.describe_problem().filter(|_| !is_excused) else {
             let since = *self.passing_since.get_or_insert(now);
             let (after, held) = (since.as_secs_f64(), (now - since).as_secs());
             let reason = format!("all health checks passed after {after:.1} s, and kept passing for {held} s");
@@ -395,6 +404,20 @@ mod tests {
         let outcome =
             (0..).find_map(|second| trial.judge(Duration::from_secs(second), &observe(second < 170, None, None)));
         assert_eq!(outcome, Some(time_out(CheckId::Dns, 60)));
+    }
+
+    #[test]
+    fn dns_outage_excuses_no_release_whose_kubelet_crashes() {
+        let passes = |program: &str, check: CheckId| {
+            let cause = FailureCause::Crash { program: program.to_owned() };
+            let mut trial = Trial::new_comparison(&UpgradeOptions::DEFAULT, &cause, Duration::ZERO);
+            let checks = [(check, u64::MAX)];
+            let outcome =
+                (0..720).find_map(|second| trial.judge(Duration::from_secs(second), &start_slowly(&checks)(second)));
+            matches!(outcome.unwrap(), TrialOutcome::Passed(_))
+        };
+        assert!(passes("kubelet", CheckId::Dns));
+        assert!(!passes("kubelet", CheckId::Kubelet) && !passes("coredns", CheckId::Dns));
     }
 
     proptest! {
