@@ -9,6 +9,10 @@ use crate::certificates::expiry::{BACKDATE, CertificateStatus, MAX_CLOCK_SKEW};
 use crate::console_text::format_rough_duration;
 use crate::release::timestamp::Timestamp;
 
+/// In an outage of the API, all workers would ask for the time. An agent accepts four connections a second from one
+/// IPv6 network, and admins need some of them for the repair.
+const MAX_MACHINES_THAT_ASK: usize = 100;
+
 /// What one machine's clock shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClockReading {
@@ -86,6 +90,12 @@ pub fn is_comparison_due(name: &str, now: UnixSeconds, control_planes: &[Node]) 
     !others.is_empty() && !heartbeats.any(|time| recent.contains(&time.unix()))
 }
 
+/// Returns whether a node that reaches no API server asks the control planes for their time. `status --cluster` asks the
+/// workers that don't.
+pub fn may_ask_without_api(is_control_plane: bool, machine_count: usize) -> bool {
+    is_control_plane || machine_count <= MAX_MACHINES_THAT_ASK
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -134,6 +144,12 @@ mod tests {
         };
         assert!(compare(true, NOW - 365 * DAY).unwrap().observed.contains("at least 364 days behind"));
         assert_eq!([compare(true, NOW - BACKDATE), compare(false, NOW - 365 * DAY)], [None, None]);
+    }
+
+    #[test]
+    fn workers_of_a_large_cluster_leave_the_control_planes_alone_in_an_outage() {
+        assert!(may_ask_without_api(false, 100) && may_ask_without_api(true, 5000));
+        assert!(!may_ask_without_api(false, 101));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use model::cluster_upgrade::object::{self, UpgradeObject};
 use model::cluster_upgrade::view::summarize_upgrade;
 use model::etcd::quorum::EtcdReport;
 use model::etcd::quorum_check::check_quorum;
-use model::health::clock::{WrongClock, is_comparison_due};
+use model::health::clock::{WrongClock, is_comparison_due, may_ask_without_api};
 use model::health::control_planes::ControlPlane;
 use model::health::{self, HealthCheckResult, causes, network_policies, var};
 use model::kubernetes::addons::policies;
@@ -22,6 +22,7 @@ use crate::cluster::health_checks::HealthObserver;
 use crate::cluster::pod_traffic::check_pod_traffic;
 use crate::etcd;
 use crate::machine::disk::find_write_error;
+use crate::mesh::members_socket::load_mesh_view;
 use crate::node::ThisNode;
 use crate::release::releases;
 use crate::sys::error::HostError;
@@ -72,7 +73,12 @@ fn find_wrong_clock(
     status: &Status,
     control_planes: Option<&[Node]>,
 ) -> Option<WrongClock> {
-    let is_due = control_planes.is_none_or(|nodes| is_comparison_due(&this_node.node.name, status.now, nodes));
+    let is_due = match control_planes {
+        Some(nodes) => is_comparison_due(&this_node.node.name, status.now, nodes),
+        None => {
+            load_mesh_view(root).is_ok_and(|view| may_ask_without_api(this_node.is_control_plane(), view.members.len()))
+        }
+    };
     let others = if is_due { read_other_clocks(root, this_node, |_| false) } else { Vec::new() };
     let own = read_own_clock(this_node);
     own.compare_with(&others).or_else(|| own.compare_with_authorities(&status.certificates))
