@@ -8,7 +8,7 @@ use model::health::var;
 use model::paths;
 use tracing::{info, warn};
 
-use crate::api_client::{ApiClient, ApiError};
+use crate::api_client::{ApiClient, ApiError, not_found_to_none};
 use crate::cluster::node_removal::draining::{ApiNodePods, drain_node};
 use crate::cluster::node_removal::{KeepAlive, RemovalStepError};
 use crate::etcd::hand_over_api_address;
@@ -64,14 +64,16 @@ pub fn update_var_cordon(api: &ApiClient, name: &str, is_read_only: bool) -> Res
     Ok(())
 }
 
-/// Leaves it to an admin to uncordon this node.
-pub fn keep_cordon(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
-    let api = this_node.api_client(root)?;
-    api.patch_node(&this_node.node.name, &cordon::build_handover_patch())?;
-    if find_write_error(root).is_none() {
-        return files::remove_file(&root.path(paths::CORDON_MARKER)).context(paths::CORDON_MARKER);
+/// Leaves it to an admin to uncordon this node. Returns false if it has no Node that could keep the cordon.
+pub fn keep_cordon(root: &SystemRoot, api: &ApiClient, name: &str) -> Result<bool, HostError> {
+    if not_found_to_none(api.patch_node(name, &cordon::build_handover_patch()))?.is_none() {
+        return Ok(false);
     }
-    Ok(api.patch_node(&this_node.node.name, &var::build_cordon_handover())?)
+    match find_write_error(root) {
+        None => files::remove_file(&root.path(paths::CORDON_MARKER)).context(paths::CORDON_MARKER)?,
+        Some(_) => api.patch_node(name, &var::build_cordon_handover())?,
+    }
+    Ok(true)
 }
 
 /// Uncordons this node if kubeboot has cordoned it, and is no longer draining or stopping it.
@@ -121,6 +123,14 @@ mod tests {
         let (url, _server) = start_server(&authority, answers);
         let api = create_client(&authority, &url);
         assert_eq!([(); 3].map(|()| needs_cordon(&api, "w-1").unwrap()), [true, false, false]);
+    }
+
+    #[test]
+    fn deleted_node_keeps_no_cordon() {
+        let (authority, folder) = (create_authority(), tempfile::tempdir().unwrap());
+        let (url, _server) = start_server(&authority, [200, 404, 500].map(|status| (status, json!({}))).into());
+        let (api, root) = (create_client(&authority, &url), SystemRoot::at(folder.path()));
+        assert_eq!([(); 3].map(|()| keep_cordon(&root, &api, "w-1").ok()), [Some(true), Some(false), None]);
     }
 
     #[test]

@@ -71,12 +71,25 @@ pub(super) fn maintain_node(
         check_etcd()?;
     }
     match action {
-        // The admin asked for this cordon, so the admin ends it.
-        NodeAction::Drain => maintenance::keep_cordon(root, this_node)?,
+        NodeAction::Drain => hand_over_cordon(root, this_node)?,
         NodeAction::Reboot => maintenance::stop_machine(root, "reboot")?,
         NodeAction::Shutdown => maintenance::stop_machine(root, "poweroff")?,
     }
     Ok(write_json(sink, &json!({"node": this_node.node.name, "action": action}))?)
+}
+
+/// The admin asked for this cordon, so the admin ends it. A drain without a cordon is no success: the kubelet
+/// registers a deleted Node again whenever it restarts, and pods then return.
+fn hand_over_cordon(root: &SystemRoot, this_node: &ThisNode) -> Result<(), MaintenanceError> {
+    let (api, name) = (this_node.api_client(root).map_err(HostError::from)?, &this_node.node.name);
+    if maintenance::keep_cordon(root, &api, name)? {
+        return Ok(());
+    }
+    Err(fail(
+        format!("the Node {name} was deleted, or lost in a restore, so it can't be cordoned"),
+        "Its pods have left. It takes pods again as soon as it is registered.",
+        &format!("register it again: kubeboot node reboot {name} --without-drain. Then repeat the drain."),
+    ))
 }
 
 /// Answers for a machine whose `/var` can't be read, and which therefore can do nothing but stop.
