@@ -13,7 +13,16 @@ pub const FIX: &str = "repair the webhook, or exempt the namespaces kubeboot-sys
 
 api_types! {
     pub struct WebhookConfiguration { metadata: ObjectMeta, webhooks: Vec<Webhook> }
-    pub struct Webhook { name: String }
+    pub struct Webhook { name: String, rules: Vec<WebhookRule> }
+    pub struct WebhookRule { resources: Vec<String> }
+}
+
+impl WebhookConfiguration {
+    /// Returns whether a rule covers ConfigMaps. A selector may still exempt kubeboot's records.
+    pub fn covers_config_maps(&self) -> bool {
+        let mut resources = self.webhooks.iter().flat_map(|webhook| &webhook.rules).flat_map(|rule| &rule.resources);
+        resources.any(|resource| matches!(resource.as_str(), "configmaps" | "*" | "*/*"))
+    }
 }
 
 /// Finds the webhook in an API server's error. The server names it only in the message: after `failed calling` if it

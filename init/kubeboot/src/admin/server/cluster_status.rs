@@ -28,7 +28,7 @@ use crate::etcd;
 use crate::mesh::members_socket::load_mesh_view;
 use crate::node::ThisNode;
 use crate::sys::clock;
-use crate::sys::error::HostError;
+use crate::sys::error::{ErrorCause, HostError};
 use crate::sys::root::SystemRoot;
 use crate::upgrade::cluster::store;
 
@@ -38,6 +38,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const SECOND_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reading one object needs etcd's quorum, which `/version` does not.
 const PROBE_PATH: &str = "/api/v1/namespaces/kube-system";
+const ADMISSION_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
 
 pub fn gather_cluster_status(root: &SystemRoot, this_node: &ThisNode) -> ClusterStatus {
     let fences_automatically = this_node.settings.programs.fences_automatically();
@@ -194,14 +195,53 @@ fn probe_writes(api: &ApiClient, own_name: &str) -> Result<(), HostError> {
 }
 
 fn explain_write_failure(api: &ApiClient, error: &HostError) -> WriteFailure {
+    // The client's own error would say that no API server answers, although this one has just answered a read.
+    if error.root_cause() == ErrorCause::TimedOut {
+        return WriteFailure { error: limit_text(&describe_slow_write(api)), webhook: None, configuration: None };
+    }
     let webhook = find_blocking_webhook(error);
     let find_configuration = |kind: &&str| {
         let name = webhook?;
         let select = |it: WebhookConfiguration| {
             it.webhooks.iter().any(|webhook| webhook.name == name).then(|| format!("{kind} {}", it.metadata.name))
         };
-        api.find_item(&format!("/apis/admissionregistration.k8s.io/v1/{kind}s"), select).ok().flatten()
+        api.find_item(&format!("{ADMISSION_PATH}/{kind}s"), select).ok().flatten()
     };
     let configuration = CONFIGURATION_KINDS.iter().find_map(find_configuration);
     WriteFailure { error: limit_text(&error.to_string()), webhook: webhook.map(str::to_owned), configuration }
+}
+
+/// An API server does not say which webhook it waits for, so this names each configuration that may have it.
+fn describe_slow_write(api: &ApiClient) -> String {
+    let list_configurations = |kind: &str| {
+        let select = |it: WebhookConfiguration| it.covers_config_maps().then(|| format!("{kind} {}", it.metadata.name));
+        api.collect_items(&format!("{ADMISSION_PATH}/{kind}s"), select).unwrap_or_default()
+    };
+    let configurations: Vec<String> = CONFIGURATION_KINDS.into_iter().flat_map(list_configurations).collect();
+    let observed = "the API server answers reads, but a write has timed out";
+    match configurations.as_slice() {
+        [] => observed.to_owned(),
+        names => format!("{observed}; webhooks for ConfigMaps are in {}", names.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::server::cluster_status::*;
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+
+    #[test]
+    fn slow_write_names_the_webhooks_for_config_maps_and_no_silent_server() {
+        let list = |name: &str, resource: &str| {
+            let webhooks = json!([{"name": "a.b.c", "rules": [{"resources": [resource]}]}]);
+            (200, json!({"metadata": {}, "items": [{"metadata": {"name": name}, "webhooks": webhooks}]}))
+        };
+        let authority = create_authority();
+        let (server, _thread) = start_server(&authority, vec![list("other", "pods"), list("slow", "configmaps")]);
+        let api = create_client(&authority, &server);
+        let error = HostError::from(ApiError::Unreachable { server, reason: std::io::ErrorKind::TimedOut.into() });
+        let text = explain_write_failure(&api, &error).error;
+        assert!(text.starts_with("the API server answers reads"), "{text}");
+        assert!(text.ends_with("are in mutatingwebhookconfiguration slow"), "{text}");
+    }
 }
