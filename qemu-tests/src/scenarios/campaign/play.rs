@@ -18,6 +18,7 @@ use super::promises::workloads::Workloads;
 use super::promises::{guards, healing, status};
 use super::story::{Step, Story};
 use super::timeline::{Promise, Tally};
+use crate::history_program::build_history_program;
 use crate::scenario::{READY_TIMEOUT, TestEnvironment};
 use crate::timeout::{inherit_deadline, limit_wait};
 use crate::uml::processor::DemandBalancer;
@@ -31,6 +32,8 @@ pub(super) fn play_stories(
     env: &mut TestEnvironment,
     stories: &mut (impl Iterator<Item = Story> + Send),
 ) -> Result<Tally> {
+    // A build in the first story would slow the machines down, and its failure would count as a broken promise.
+    build_history_program()?;
     let cluster = &Cluster::found(env)?;
     thread::scope(|scope| {
         let player = scope.spawn(inherit_deadline(|| play_on(cluster, stories)));
