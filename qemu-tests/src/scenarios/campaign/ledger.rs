@@ -67,6 +67,11 @@ impl Ledger {
         &self.commands[self.last_whole.as_ref().map_or(0, |whole| whole.command_count)..]
     }
 
+    /// Whether this machine was added after the cluster was last whole. Its join may not have ended.
+    pub(super) fn is_new_machine(&self, name: &str) -> bool {
+        self.last_whole.as_ref().is_some_and(|whole| whole.machines.iter().all(|known| known != name))
+    }
+
     /// Notes that what was written after this time may be lost.
     pub(super) fn allow_loss_since(&mut self, time: SystemTime) {
         self.restored_to = Some(self.restored_to.map_or(time, |earlier| earlier.min(time)));

@@ -132,7 +132,8 @@ impl Healing {
                     < BOOT_TIME;
             let (address, is_control_plane) = (node.address(), node.is_control_plane());
             let is_being_removed = is_being_removed(cluster, &node);
-            machines.push(Hardware { name, address, power, is_control_plane, is_booting, is_being_removed });
+            let is_new = lock(&cluster.ledger).is_new_machine(&name);
+            machines.push(Hardware { name, address, power, is_control_plane, is_booting, is_being_removed, is_new });
         }
         machines
     }

@@ -17,6 +17,14 @@ pub(super) struct Hardware {
     pub(super) is_booting: bool,
     /// The admin has begun to remove it in this story.
     pub(super) is_being_removed: bool,
+    /// The admin has added it in this story.
+    pub(super) is_new: bool,
+}
+
+impl Hardware {
+    fn may_lack_vote(&self) -> bool {
+        self.is_new || self.is_being_removed
+    }
 }
 
 /// A fix, and where it was printed.
@@ -121,9 +129,7 @@ impl Situation<'_> {
         let name = named.or(self.lead.subject.as_ref()).map(String::as_str);
         let machine = name.and_then(|name| self.find(name));
         let applies = if begins_with(&arguments, "etcd recover") {
-            // A recovery loses writes, so a careful admin needs more than a silence.
-            let control_planes = || self.machines.iter().filter(|it| it.is_control_plane);
-            control_planes().filter(|it| it.power == Power::Lost).count() * 2 >= control_planes().count()
+            self.has_lost_majority()
         } else if begins_with(&arguments, "node remove") && machine.is_some_and(|it| it.is_being_removed) {
             self.is_overdue
         } else if begins_with(&arguments, "node reboot") || begins_with(&arguments, "reset") {
@@ -133,6 +139,16 @@ impl Situation<'_> {
         };
         let target = self.find_target(command).filter(|it| applies && it.power == Power::On)?;
         Some(Action::Kubeboot { machine: target.name.clone(), arguments })
+    }
+
+    /// A recovery loses writes, so a careful admin needs more than a silence. A machine that joins or leaves does not
+    /// count once it has run for a while without bringing the quorum back.
+    fn has_lost_majority(&self) -> bool {
+        let has_had_time = |it: &Hardware| self.is_overdue && it.power == Power::On && !it.is_booting;
+        let control_planes = self.machines.iter().filter(|it| it.is_control_plane);
+        let voters = control_planes.filter(|it| !(it.may_lack_vote() && has_had_time(it)));
+        let (lost, others): (Vec<_>, Vec<_>) = voters.partition(|it| it.power == Power::Lost);
+        !lost.is_empty() && lost.len() >= others.len()
     }
 
     /// `name` is the machine that the clause is about. One that the admin no longer has is lost too.
@@ -162,7 +178,7 @@ impl Situation<'_> {
             }
             None => find(&self.lead.source).or_else(|| control_planes().next()),
             Some("ADDRESS" | "NEW-ADDRESS" | "WORKER") => find(&self.lead.subject).or(find(&self.lead.source)),
-            Some("SURVIVOR" | "CONTROL-PLANE") => control_planes().next(),
+            Some("SURVIVOR" | "CONTROL-PLANE") => control_planes().min_by_key(|it| it.may_lack_vote()),
             Some("OTHER") => control_planes().find(|it| Some(&it.name) != self.lead.subject.as_ref()),
             Some(address) => self.find(address),
         }

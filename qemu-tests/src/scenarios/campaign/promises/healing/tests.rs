@@ -15,8 +15,8 @@ use super::complaints::Complaint;
 use super::reading::{describe_limit, find_fixes, find_flag, normalize_fix, read_fix};
 use crate::scenarios::campaign::node::Power::{self, Lost, Off, On};
 
-/// Returns all that applies among the control planes `cp-1`, `cp-2`, … at 192.0.2.1, 192.0.2.2, ….
-fn list_actions(lead: &Lead, powers: &[Power], is_overdue: bool) -> Vec<String> {
+/// Returns the control planes `cp-1`, `cp-2`, … at 192.0.2.1, 192.0.2.2, ….
+fn build_machines(powers: &[Power]) -> Vec<Hardware> {
     let build = |(index, power): (usize, &Power)| Hardware {
         name: format!("cp-{}", index + 1),
         address: format!("192.0.2.{}", index + 1),
@@ -24,9 +24,18 @@ fn list_actions(lead: &Lead, powers: &[Power], is_overdue: bool) -> Vec<String> 
         is_control_plane: true,
         is_booting: false,
         is_being_removed: false,
+        is_new: false,
     };
-    let machines: Vec<Hardware> = powers.iter().enumerate().map(build).collect();
-    let situation = Situation { machines: &machines, lead, is_overdue };
+    powers.iter().enumerate().map(build).collect()
+}
+
+fn list_actions(lead: &Lead, powers: &[Power], is_overdue: bool) -> Vec<String> {
+    list_actions_among(lead, &build_machines(powers), is_overdue)
+}
+
+/// Returns all that applies.
+fn list_actions_among(lead: &Lead, machines: &[Hardware], is_overdue: bool) -> Vec<String> {
+    let situation = Situation { machines, lead, is_overdue };
     read_fix(&lead.fix).iter().filter_map(|it| situation.choose_action(it)).map(|it| it.to_string()).collect()
 }
 
@@ -68,6 +77,17 @@ fn quorum_is_recovered_only_if_it_can_not_return() {
     assert_eq!(list_actions(&lead, &[On, Lost, Lost], false), ["kubeboot --node cp-1 etcd recover"]);
     assert_eq!(list_actions(&lead, &[On, Lost, Off], true), ["switch on cp-3"]);
     assert!(list_actions(&lead, &[On, Lost, On], true).is_empty());
+}
+
+#[test]
+fn machine_that_joins_or_leaves_neither_prevents_nor_gets_the_recovery() {
+    let lead = judge_members([MemberHealth::NoLeader, MemberHealth::Unreachable, MemberHealth::Unreachable], true);
+    let (mut joining, mut leaving) = (build_machines(&[On, Lost, On]), build_machines(&[On, Lost, On]));
+    joining[2].is_new = true;
+    leaving[0].is_being_removed = true;
+    assert_eq!(list_actions_among(&lead, &joining, true), ["kubeboot --node cp-1 etcd recover"]);
+    assert_eq!(list_actions_among(&lead, &leaving, true), ["kubeboot --node cp-3 etcd recover"]);
+    assert!(list_actions_among(&lead, &joining, false).is_empty());
 }
 
 #[test]
