@@ -31,14 +31,13 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
         others.retain(|node| node.is_control_plane() && node.power() != Power::Lost);
         others.retain(|node| victims.iter().all(|victim| victim.name != node.name));
         ensure!(!others.is_empty(), "no control plane would be left");
-        if let [survivor] = &others[..] {
-            let check = || PollOutcome::from_result(check_survivor(cluster, survivor));
-            wait_until(
-                &format!("{} to be fit to survive alone", survivor.name),
-                SURVIVOR_TIMEOUT,
-                RETRY_INTERVAL,
-                check,
-            )?;
+        if is_quorum || others.len() == 1 {
+            let check = || {
+                let first = check_survivor(cluster, &others[0]);
+                let is_fit = first.is_ok() || others[1..].iter().any(|node| check_survivor(cluster, node).is_ok());
+                PollOutcome::from_result(if is_fit { Ok(()) } else { first })
+            };
+            wait_until("a control plane to be fit to survive alone", SURVIVOR_TIMEOUT, RETRY_INTERVAL, check)?;
         }
     }
     for node in &victims {
