@@ -57,7 +57,12 @@ fn reboot(node: &Node) -> Result<()> {
 /// One of the two is a worker, because control planes have to move one at a time.
 fn exchange_addresses(cluster: &Cluster, step: &Step) -> Result<()> {
     let worker = cluster.choose_node(step, |node| !node.is_control_plane())?;
-    let other = cluster.choose_node(step, |node| node.name != worker.name)?;
+    let mut known = cluster.list_nodes();
+    known.retain(|node| node.is_control_plane() && node.power() != Power::Lost);
+    known.retain(|node| !lock(&cluster.ledger).is_new_machine(&node.name));
+    // The worker has the setting `join`, so it finds no control plane if the last one that it knows moves meanwhile.
+    let may_move = |node: &Node| known.iter().any(|staying| staying.name != node.name);
+    let other = cluster.choose_node(step, |node| node.name != worker.name && may_move(node))?;
     let moves = [(&worker, other.index()), (&other, worker.index())];
     for (node, _) in moves {
         // This fails for a machine that was just lost, whose address is free then.
