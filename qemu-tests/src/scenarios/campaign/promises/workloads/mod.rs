@@ -76,7 +76,7 @@ impl Workloads {
         objects.push(build_policy(self.port));
         retry(cluster, "the workloads to be accepted", |kubectl| kubectl.apply(&build_list(&objects)))?;
         let items = retry(cluster, "the cordons to end", |kubectl| {
-            let items = list_objects(kubectl, "nodes,networkpolicies")?;
+            let items = list_objects(kubectl, "nodes,pods,networkpolicies")?;
             for node in items.iter().filter(|item| item["spec"]["unschedulable"] == true) {
                 let name = node["metadata"]["name"].as_str().unwrap_or_default();
                 kubectl.run(&["uncordon", name])?;
@@ -243,5 +243,5 @@ fn retry<T>(cluster: &Cluster, condition: &str, request: impl Fn(&Kubectl) -> Re
 }
 
 fn list_objects(kubectl: &Kubectl, kinds: &str) -> Result<Vec<Value>> {
-    Ok(kubectl.get(&[kinds])?["items"].as_array().cloned().unwrap_or_default())
+    Ok(kubectl.get(&[kinds, "--all-namespaces"])?["items"].as_array().cloned().unwrap_or_default())
 }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use model::kubernetes::addons::policies::PROGRAM;
 use serde_json::Value;
 
 use super::addons::names_addon;
 use super::manifests::CONFINED;
 
-/// The UIDs of objects, by `KIND/NAME`.
+/// The UIDs of objects, by `KIND/NAME`. `Boot/NODE` identifies a node's boot, and `Program/NODE` the container in which
+/// it runs the add-on.
 pub(super) type Uids = BTreeMap<String, String>;
 
 pub(super) fn collect_uids(items: &[Value]) -> Uids {
@@ -15,7 +17,18 @@ pub(super) fn collect_uids(items: &[Value]) -> Uids {
         let (kind, metadata) = (item["kind"].as_str()?, &item["metadata"]);
         Some((format!("{kind}/{}", metadata["name"].as_str()?), metadata["uid"].as_str()?.to_owned()))
     };
-    items.iter().filter_map(read).collect()
+    let read_boot = |node: &Value| {
+        let (name, id) = (node["metadata"]["name"].as_str()?, node["status"]["nodeInfo"]["bootID"].as_str()?);
+        Some((format!("Boot/{name}"), id.to_owned()))
+    };
+    let read_program = |pod: &Value| {
+        let node = pod["spec"]["nodeName"].as_str()?;
+        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str()?;
+        Some((format!("Program/{node}"), id.to_owned()))
+    };
+    let programs = items.iter().filter(|item| item["metadata"]["labels"]["k8s-app"] == PROGRAM);
+    let boots = items.iter().filter_map(read_boot);
+    items.iter().filter_map(read).chain(boots).chain(programs.filter_map(read_program)).collect()
 }
 
 /// What a story has done to the policy, the nodes and the pods.
@@ -36,6 +49,9 @@ impl Circumstances<'_> {
         let switches = |lines: &[&str]| lines.iter().any(|line| names_addon(line, "policies"));
         let has_restored =
             self.commands.iter().any(|line| line.contains("etcd restore") || line.contains("etcd recover"));
+        // From a boot until the program runs, nothing gets through. A later restart leaves only new pods open.
+        let has_restarted = has_gone(format!("Program/{node}")) && !has_gone(format!("Boot/{node}"));
+        let is_new = !self.before.contains_key(&format!("Pod/{pod}"));
         let excuses = [
             (switches(self.commands), "the admin has switched the add-on"),
             (has_restored && switches(self.earlier_commands), "a restore may have switched the add-on off"),
@@ -43,6 +59,7 @@ impl Circumstances<'_> {
             (has_restored && has_gone(format!("Pod/{pod}")), "a restore has undone the pod"),
             // Its pods are deleted while they run, and the new ones start beside the add-on's.
             (has_gone(format!("Node/{node}")), "its Node was deleted"),
+            (has_restarted && is_new, "it may have started while the add-on's program was down"),
         ];
         excuses.into_iter().find_map(|(applies, excuse)| applies.then_some(excuse))
     }
@@ -60,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_admin_and_a_deleted_node_excuse_a_breach() {
+    fn admin_and_a_deleted_node_excuse_a_breach() {
         let (before, off, restore) = (list_uids("3"), "addon disable policies", "etcd restore a");
         let is_excused = |after: &Uids, earlier_commands: &[&str], commands: &[&str]| {
             Circumstances { before: &before, after, earlier_commands, commands }.find_excuse("cp-1", "p").is_some()
@@ -70,6 +87,29 @@ mod tests {
         assert!(is_excused(&before, &[], &[off]));
         assert!(is_excused(&before, &[off], &[restore]));
         assert!(is_excused(&list_uids("4"), &[], &[]));
+    }
+
+    #[test]
+    fn restart_of_the_program_excuses_only_a_new_pod_and_no_boot() {
+        let collect = |boot: &str, container: &str| {
+            let node = json!({"metadata": {"name": "cp-1"}, "status": {"nodeInfo": {"bootID": boot}}});
+            let program = json!({
+                "metadata": {"labels": {"k8s-app": PROGRAM}}, "spec": {"nodeName": "cp-1"},
+                "status": {"containerStatuses": [{"containerID": container}]},
+            });
+            let mut uids = list_uids("3");
+            uids.extend(collect_uids(&[node, program]));
+            uids
+        };
+        let before = collect("a", "x");
+        let is_excused = |after: &Uids, pod: &str| {
+            let story = Circumstances { before: &before, after, earlier_commands: &[], commands: &[] };
+            story.find_excuse("cp-1", pod).is_some()
+        };
+        assert!(is_excused(&collect("a", "y"), "new"));
+        assert!(!is_excused(&collect("a", "y"), "p"));
+        assert!(!is_excused(&collect("b", "y"), "new"));
+        assert!(!is_excused(&before, "new"));
     }
 
     #[test]
