@@ -1,6 +1,7 @@
 //! Builds programs with the processor time that checks leave unused: while they link, download or wait.
 
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
@@ -26,7 +27,9 @@ impl BackgroundBuilds {
     #[must_use]
     pub fn start(queues: Vec<Vec<Build>>) -> Self {
         let increments = std::iter::once(NICE_INCREMENTS.0).chain(std::iter::repeat(NICE_INCREMENTS.1));
-        let start_queue = |(builds, increment)| std::thread::spawn(move || run_builds(builds, increment));
+        // The queues share the processors, so a build takes longer than it would alone.
+        let limit = queues.iter().map(|_| BUILD_TIMEOUT).sum();
+        let start_queue = |(builds, increment)| std::thread::spawn(move || run_builds(builds, increment, limit));
         Self { threads: queues.into_iter().zip(increments).map(start_queue).collect() }
     }
 
@@ -46,14 +49,14 @@ impl Drop for BackgroundBuilds {
 }
 
 /// A failure is only printed, because the code that needs the program builds it again and returns the error.
-fn run_builds(builds: Vec<Build>, nice_increment: i32) {
-    for error in builds.into_iter().filter_map(|build| run_at_low_priority(build, nice_increment).err()) {
+fn run_builds(builds: Vec<Build>, nice_increment: i32, limit: Duration) {
+    for error in builds.into_iter().filter_map(|build| run_at_low_priority(build, nice_increment, limit).err()) {
         eprintln!("A build in the background failed, and is repeated when it is needed: {error:#}");
     }
 }
 
-fn run_at_low_priority(build: Build, nice_increment: i32) -> Result<()> {
-    timeout::run_with_timeout(BUILD_TIMEOUT, "", move || {
+fn run_at_low_priority(build: Build, nice_increment: i32, limit: Duration) -> Result<()> {
+    timeout::run_with_timeout(limit, "", move || {
         // On Linux, this changes only the calling thread and the processes that it starts.
         rustix::process::nice(nice_increment).context("can't lower the priority")?;
         build()
@@ -90,6 +93,17 @@ mod tests {
             (IN_BUILDS.each_ref().map(|value| value.get().copied()), read_child_nice_value()),
             (expected, before)
         );
+    }
+
+    #[test]
+    fn build_beside_another_queue_has_more_time() {
+        static LIMIT: OnceLock<Duration> = OnceLock::new();
+        let record = || {
+            LIMIT.get_or_init(|| timeout::limit_wait(Duration::MAX));
+            Ok(())
+        };
+        BackgroundBuilds::start(vec![vec![Box::new(record)], Vec::new()]).wait();
+        assert!((BUILD_TIMEOUT..=BUILD_TIMEOUT * 2).contains(LIMIT.get().unwrap()));
     }
 
     #[test]
