@@ -86,4 +86,15 @@ mod tests {
             "[Service]\nExecStartPre=-/usr/bin/a x\nExecStart=+/b\nExecReload=kill\nExecStop=\nEnvironment=E=/c\n";
         assert_eq!(parse_programs(unit).collect::<Vec<_>>(), ["/usr/bin/a", "/b"]);
     }
+
+    #[test]
+    fn no_import_fills_the_console_while_containerd_is_missing() {
+        let units = find_unit_files(&find_repository_root().join("units")).unwrap();
+        let texts = units.iter().map(|unit| fs::read_to_string(unit).unwrap());
+        let imports: Vec<_> = texts.filter(|text| text.contains("/kubeboot images")).collect();
+        assert_eq!(imports.len(), 2);
+        for text in imports {
+            assert!(text.contains("\nExecStartPre=/usr/bin/test -S /run/containerd/containerd.sock\n"), "{text}");
+        }
+    }
 }
