@@ -294,9 +294,9 @@ fn classify_handshake_error(handshake_error: &HandshakeError, server: &str, iden
     };
     let mut error = CommandError { exit, report };
     if matches!(handshake_error, HandshakeError::UnverifiedRejection(Rejection::Busy)) {
-        let fix =
-            "A machine whose boot waits answers to the fingerprint on its console, or to --fingerprint unverified.";
-        error.report.fix.push(fix.to_owned());
+        // That is the usual reason, so it comes first.
+        let fix = "if its boot waits, add --fingerprint with the value on its console, or --fingerprint unverified";
+        error.report.fix.insert(0, fix.to_owned());
     }
     if matches!(retry, Retry::NextKey) {
         error.report.reasons.push(format!("the last key that was tried is {}", identity.fingerprint()));

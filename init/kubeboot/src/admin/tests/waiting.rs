@@ -32,6 +32,7 @@ fn waiting_machine_answers_only_its_admins_and_is_not_remembered() {
         [error.report.reasons, error.report.fix].concat().join(" ")
     };
     assert!(explain(cluster.fingerprint(), &status).contains("--fingerprint unverified"));
+    assert!(send(ADA, cluster.fingerprint(), &status).unwrap_err().report.fix[0].starts_with("if its boot waits"));
     assert_eq!(send(ADA, cluster.fingerprint(), &status).unwrap_err().exit, Exit::Failure, "it may pass");
     assert!(explain(own, &AdminRequest::TokenList {}).contains("no running node"));
     let action = SettingsAction::Correct { length: 1 };
