@@ -28,8 +28,7 @@ pub(super) fn fence_node(
 ) -> MaintenanceResult {
     let api = this_node.api_client(root).map_err(HostError::from)?;
     let Some(node) = api.read_node(name).map_err(HostError::from)? else {
-        let fix = "take its name from: kubectl get nodes. A deleted Node needs no fence: Kubernetes deletes its pods.";
-        return Err(refuse(format!("the cluster has no node {name}"), fix));
+        return Err(refuse(format!("the cluster has no node {name}"), "take its name from: kubectl get nodes"));
     };
     if let Some(sign) = run_with_keepalives(sink, || find_sign_of_life(root, &api, &node))? {
         let fix = format!(
