@@ -57,12 +57,12 @@ impl Deadline {
 }
 
 /// What has become of a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobOutcome {
     /// It ran and passed.
     Passed,
-    /// It ran and failed.
-    Failed,
+    /// It ran and failed, with this error.
+    Failed(String),
     /// Its turn came after the deadline.
     TooLate,
 }
@@ -153,12 +153,10 @@ pub fn run_jobs(
         for _ in 0..workers {
             scope.spawn(|| {
                 while let Some((job, share)) = take_next_job(labs, &queue, &freed, capacity) {
-                    let outcome = if !deadline.allows(job.scenario.schedule, Instant::now()) {
-                        JobOutcome::TooLate
-                    } else if run_job(labs, job) {
-                        JobOutcome::Passed
+                    let outcome = if deadline.allows(job.scenario.schedule, Instant::now()) {
+                        run_job(labs, job)
                     } else {
-                        JobOutcome::Failed
+                        JobOutcome::TooLate
                     };
                     report.lock().unwrap_or_else(PoisonError::into_inner)(job, outcome);
                     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
@@ -201,15 +199,15 @@ fn take_next_job(
     }
 }
 
-/// Runs one job, prints its result, and returns whether it passed.
-fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
+/// Runs one job, and prints its result.
+fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> JobOutcome {
     let start = Instant::now();
     let name = job.scenario.name;
     let (lab, backend) = match select_backend(labs, job.scenario) {
         Ok(selected) => selected,
         Err(error) => {
             println!("[FAIL]    0 s  {name}\n       {error:#}");
-            return false;
+            return JobOutcome::Failed(format!("{error:#}"));
         }
     };
     let folder = lab.folder.join(format!("{}-{}", slugify(name), job.seed));
@@ -228,10 +226,10 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
         (job.scenario.run)(&mut env).with_context(|| format!("on {}", backend.name()))
     });
     let seconds = start.elapsed().as_secs();
-    let passed = match result {
+    let outcome = match result {
         Ok(()) => {
             println!("[pass] {seconds:>4} s  {name}");
-            true
+            JobOutcome::Passed
         }
         Err(error) => {
             let (logs, duration) = (folder.clone(), start.elapsed());
@@ -250,12 +248,12 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> bool {
                 format!("{error:#}{excerpt}").replace('\n', "\n       "),
                 job.seed
             );
-            false
+            JobOutcome::Failed(format!("after {seconds} s with seed {}, {error:#}", job.seed))
         }
     };
     // The machines have stopped by now, so nothing uses their disks any more.
     let _ = fs::remove_dir_all(&folder);
-    passed
+    outcome
 }
 
 /// Saves what can explain a result: logs, reports, timelines, and the journal as far as it was written to disk.

@@ -1,8 +1,11 @@
-//! The result of a test run: how much passed, by kind, and what was skipped.
+//! The result of a test run: how much passed, by kind, what was skipped, and what has failed.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter, Result};
 use std::ops::AddAssign;
+
+/// How much of each failure the summary repeats: lines, and characters of a line.
+const FAILURE_EXCERPT: (usize, usize) = (12, 300);
 
 /// How many tests passed, and how many failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,6 +42,8 @@ pub struct RunSummary {
     pub not_run: BTreeMap<String, Vec<&'static str>>,
     /// How long each part of the run took: `checks 600 s`.
     pub durations: Vec<String>,
+    /// Each failure's name and error. They are repeated, because a CI service may keep only the end of the output.
+    pub failures: Vec<String>,
 }
 
 impl RunSummary {
@@ -66,6 +71,12 @@ impl Display for RunSummary {
             writeln!(formatter, "Not run, because {reason}:")?;
             names.iter().try_for_each(|name| writeln!(formatter, "  {name}"))?;
         }
+        let (line_count, width) = FAILURE_EXCERPT;
+        for failure in &self.failures {
+            for (index, line) in failure.lines().take(line_count).enumerate() {
+                writeln!(formatter, "{}{:.width$}", if index == 0 { "Failed: " } else { "  " }, line.trim())?;
+            }
+        }
         for (name, count) in
             [("Machines:", self.scenarios), ("Unit tests:", self.unit_tests), ("Other checks:", self.checks)]
         {
@@ -86,6 +97,19 @@ impl Display for RunSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn beginning_of_each_failure_follows_what_was_not_run() {
+        let long = format!("A loss\n{}", format!("{}\n", "é".repeat(999)).repeat(99));
+        let mut summary = RunSummary { failures: vec![long, "A cut\n   no disk".into()], ..RunSummary::default() };
+        summary.add_not_run("A prompt", "it is late");
+        let text = summary.to_string();
+        assert!(
+            text.contains("A prompt\nFailed: A loss\n  é") && text.contains("Failed: A cut\n  no disk\n"),
+            "{text}"
+        );
+        assert_eq!(text.matches('é').count(), (FAILURE_EXCERPT.0 - 1) * FAILURE_EXCERPT.1);
+    }
 
     #[test]
     fn skipped_work_is_listed_but_not_counted() {

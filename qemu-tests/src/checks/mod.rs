@@ -221,6 +221,7 @@ pub fn run_check(check: &'static Check, options: CheckOptions, summary: &mut Run
     };
     println!("[{outcome}] {:>4} s  {}{text}", (start.elapsed() - build_duration).as_secs(), check.name);
     *(if check.counts_unit_tests { &mut summary.unit_tests } else { &mut summary.checks }) += count;
+    summary.failures.extend((count.failed > 0).then(|| format!("{}{text}", check.name)));
     outcome == "pass"
 }
 

@@ -78,7 +78,10 @@ impl Results {
                 self.summary.scenarios.passed += 1;
                 self.add_pass(job.scenario.name);
             }
-            JobOutcome::Failed => self.summary.scenarios.failed += 1,
+            JobOutcome::Failed(error) => {
+                self.summary.scenarios.failed += 1;
+                self.summary.failures.push(format!("{}\n{error}", job.scenario.name));
+            }
             JobOutcome::TooLate => self.summary.add_not_run(job.scenario.name, TOO_LATE),
         }
     }
@@ -226,7 +229,9 @@ fn check_boot_times(options: &CliOptions, labs: &Labs, summary: &mut RunSummary)
         let boots = format!("founders Ready after {median:.1} times the time until kubeboot's first unit");
         // The median of a few boots may be that of a scenario that holds its founder up on purpose.
         if options.only.is_empty() && *median > MAX_BOOT_TIME_RATIO {
-            println!("[FAIL]         Boots are slow: {boots}, expected at most {MAX_BOOT_TIME_RATIO}");
+            let failure = format!("Boots are slow: {boots}, expected at most {MAX_BOOT_TIME_RATIO}");
+            println!("[FAIL]         {failure}");
+            summary.failures.push(failure);
             summary.scenarios.failed += 1;
         }
         summary.durations.push(boots);
