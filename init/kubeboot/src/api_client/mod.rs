@@ -57,7 +57,7 @@ pub enum ApiError {
     #[error("the kubeconfig can't be used: {0}")]
     Kubeconfig(Box<HostError>),
     /// Nothing answered at the server's address, or what answered is not an API server.
-    #[error("no API server answers at {server}: {reason}")]
+    #[error("{}", describe_silence(server, reason))]
     Unreachable {
         /// The server's URL.
         server: String,
@@ -74,6 +74,14 @@ pub enum ApiError {
         /// The server's message.
         message: String,
     },
+}
+
+/// A server that lets one request wait may answer all others, as when a webhook holds a write up.
+fn describe_silence(server: &str, reason: &io::Error) -> String {
+    match reason.kind() {
+        io::ErrorKind::TimedOut => format!("a request to the API server at {server} timed out"),
+        _ => format!("no API server answers at {server}: {reason}"),
+    }
 }
 
 impl ApiError {

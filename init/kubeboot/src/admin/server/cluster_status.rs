@@ -195,7 +195,6 @@ fn probe_writes(api: &ApiClient, own_name: &str) -> Result<(), HostError> {
 }
 
 fn explain_write_failure(api: &ApiClient, error: &HostError) -> WriteFailure {
-    // The client's own error would say that no API server answers, although this one has just answered a read.
     if error.root_cause() == ErrorCause::TimedOut {
         return WriteFailure { error: limit_text(&describe_slow_write(api)), webhook: None, configuration: None };
     }

@@ -36,8 +36,8 @@ use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 
-/// The suggested fix if the cluster does not answer.
-const STATUS_HINT: &str = "see how the cluster is: kubeboot status";
+/// The suggested fix if the cluster does not answer. A node's own status tries no write, so it passes beside a slow webhook.
+const STATUS_HINT: &str = "see how the cluster is: kubeboot status --cluster";
 
 fn explain_failure(summary: &str, error: &HostError) -> CommandError {
     CommandError::new(Exit::Failure, summary, error, find_blocking_webhook(error).map_or(STATUS_HINT, |_| webhook::FIX))
@@ -470,5 +470,19 @@ impl ControlPlaneAdmin {
             groups: still_valid.map(|user| user.groups).unwrap_or_default(),
         };
         write_json(sink, &revocation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::server::control_plane::*;
+    use crate::api_client::ApiError;
+
+    #[test]
+    fn write_that_times_out_leads_to_the_status_that_tries_a_write() {
+        let error = ApiError::Unreachable { server: "https://a".into(), reason: std::io::ErrorKind::TimedOut.into() };
+        let report = explain_failure("No token was created", &error.into()).report;
+        assert_eq!(report.reasons, ["a request to the API server at https://a timed out"]);
+        assert!(report.fix[0].ends_with("kubeboot status --cluster"), "{report:?}");
     }
 }
