@@ -21,28 +21,38 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most steps of one round: one for each of seven members, and the alarms.
 const MAX_STEPS: usize = 8;
+/// How often the address and the other members are examined without a reason. Each question costs a TLS handshake.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+
+/// What a round without a fault leaves for the next one.
+#[derive(Clone, Copy)]
+struct GoodRound {
+    was_leader: bool,
+    next_resync: Duration,
+}
 
 pub(super) fn start_thread(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
     let (root, this_node) = (root.clone(), this_node.clone());
-    let mut pause = ROUND_INTERVAL;
+    let (mut pause, mut last) = (ROUND_INTERVAL, None::<GoodRound>);
     let run = move || {
         wait::sleep(std::mem::replace(&mut pause, RETRY_INTERVAL));
-        run_round(&root, &this_node)?;
+        last = run_round(&root, &this_node, last.take().filter(|it| clock::monotonic() < it.next_resync))?;
         pause = ROUND_INTERVAL;
         Ok(ControlFlow::Continue(()))
     };
     supervise::start_job("etcd", run, |reason| info!("etcd's upkeep has failed, and is repeated: {reason}"))
 }
 
-fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+fn run_round(root: &SystemRoot, this_node: &ThisNode, last: Option<GoodRound>) -> Result<Option<GoodRound>, HostError> {
     let client = EtcdClient::new(root, &format_client_url(select_loopback_address(this_node.node.address)))?;
     // Without a quorum this fails, and a snapshot is needed all the more.
-    let address_change = update_own_address(root, &this_node.node);
+    let has_address = if last.is_some() { Ok(true) } else { update_own_address(root, &this_node.node) };
     // The health checks report a member that does not answer.
-    let Ok(status) = client.read_status() else { return address_change };
+    let Ok(status) = client.read_status() else { return has_address.map(|_| None) };
     let is_upgrading =
         || find_lease_holder(root, this_node).is_some() || read_release_status(root).is_ok_and(|it| !it.is_settled());
-    let mut steps = (0..MAX_STEPS).map(|_| upkeep::take_upkeep_step(root, &client, is_upgrading));
+    let max_steps = if status.calls_for_upkeep(last.is_some_and(|it| it.was_leader)) { MAX_STEPS } else { 0 };
+    let mut steps = (0..max_steps).map(|_| upkeep::take_upkeep_step(root, &client, is_upgrading));
     let last_step = steps.find(|step| !matches!(step, Ok(Some(_)))).transpose();
     // Snapshots of damaged data would displace those from before the damage.
     let (existing, born) = (snapshots::list_snapshot_files(root), this_node.cluster.bootstrapped_at);
@@ -50,5 +60,7 @@ fn run_round(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
         let name = snapshots::take_scheduled_snapshot(root, &this_node.node).context("take a scheduled snapshot")?;
         info!("took the snapshot {name} of etcd");
     }
-    address_change.and(last_step.map(drop))
+    let is_good = has_address? && status.has_leader;
+    let next_resync = last.map_or(clock::monotonic() + RESYNC_INTERVAL, |it| it.next_resync);
+    last_step.map(|_| is_good.then_some(GoodRound { was_leader: status.is_leader, next_resync }))
 }

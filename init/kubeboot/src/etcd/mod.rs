@@ -134,17 +134,19 @@ pub fn connect_to_healthy_member(root: &SystemRoot, urls: &[String]) -> Result<(
 
 /// Tells etcd the address of this machine's member, if that has changed. A member that has missed much gets the
 /// leader's snapshot only at its recorded address, and serves no client until then. So its id is read from its port for
-/// peers, and any member with a quorum takes the request.
-pub fn update_own_address(root: &SystemRoot, node: &NodeIdentity) -> Result<(), HostError> {
+/// peers, and any member with a quorum takes the request. Returns whether nothing was left to change.
+pub fn update_own_address(root: &SystemRoot, node: &NodeIdentity) -> Result<bool, HostError> {
     let peer_url = format_peer_url(node.address);
     // The health checks report a member that does not run.
-    let Ok(known) = EtcdClient::new(root, &peer_url)?.api.read("/members") else { return Ok(()) };
-    let Some((id, mut urls)) = etcd::find_own_member(known, &node.name) else { return Ok(()) };
+    let Ok(known) = EtcdClient::new(root, &peer_url)?.api.read("/members") else { return Ok(false) };
+    let Some((id, mut urls)) = etcd::find_own_member(known, &node.name) else { return Ok(false) };
     urls.insert(0, format_client_url(node.address));
     urls.extend(list_other_client_urls(root, node.address));
     let (client, members) = connect_to_healthy_member(root, &urls)?;
-    let Some(request) = etcd::plan_address_change(&members, id, &peer_url) else { return Ok(()) };
-    client.send_request(request).map(|_| info!("this machine's member of etcd has the address {} now", node.address))
+    let Some(request) = etcd::plan_address_change(&members, id, &peer_url) else { return Ok(true) };
+    client.send_request(request)?;
+    info!("this machine's member of etcd has the address {} now", node.address);
+    Ok(false)
 }
 
 /// Checks that every voting member answers, and returns them.

@@ -78,6 +78,17 @@ impl MemberStatus {
         !self.full_members.is_empty()
     }
 
+    /// Whether this status is a reason to ask the other members now. It has the alarms of all, and a leader whose file
+    /// is the last large one hands over. A follower that alone is fragmented can wait for the agent's next resync.
+    pub fn calls_for_upkeep(&self, was_leader: bool) -> bool {
+        self.is_leader && (!was_leader || self.is_full() || self.is_fragmented())
+    }
+
+    /// etcd reuses free pages, so only a large file that is mostly empty is worth a pause.
+    fn is_fragmented(&self) -> bool {
+        self.size >= self.quota / 8 && self.used <= self.size / 2
+    }
+
     fn percent_of_quota(&self, percent: u64) -> u64 {
         self.quota / 100 * percent
     }
@@ -126,8 +137,7 @@ pub fn choose_upkeep_step(members: &[MemberStatus], can_spare_member: bool) -> O
         let would_fit = |it: &MemberStatus| it.size > it.percent_of_quota(95) && it.used <= it.percent_of_quota(94);
         return find(would_fit).map(|member| UpkeepStep::Defragment(member.id));
     }
-    // etcd reuses free pages, so only a large file that is mostly empty is worth a pause.
-    let member = find(|it| it.size >= it.quota / 8 && it.used <= it.size / 2).filter(|_| can_spare_member)?;
+    let member = find(MemberStatus::is_fragmented).filter(|_| can_spare_member)?;
     Some(match member.is_leader && members.len() > 1 {
         true => UpkeepStep::HandOverLeadership,
         false => UpkeepStep::Defragment(member.id),
@@ -181,6 +191,18 @@ mod tests {
         assert_eq!(choose(&[(60, 5), (5, 5), (5, 5)], false, true), Some(UpkeepStep::HandOverLeadership));
         assert_eq!(choose(&[(60, 5)], false, true), Some(UpkeepStep::Defragment(1)));
         assert_eq!(choose(&[(60, 40), (10, 1)], false, true), None);
+    }
+
+    #[test]
+    fn only_a_leader_that_is_new_full_or_fragmented_asks_the_others() {
+        let answer = json!({"header": {"member_id": "7"}, "leader": "7", "dbSize": "9", "dbSizeInUse": "9"});
+        let idle = MemberStatus::parse(&answer).unwrap();
+        assert!(!idle.calls_for_upkeep(true) && idle.calls_for_upkeep(false));
+        let full = MemberStatus { full_members: vec![8], ..idle.clone() };
+        for status in [full, MemberStatus { size: idle.quota / 2, ..idle }] {
+            assert!(status.calls_for_upkeep(true), "{status:?}");
+            assert!(!MemberStatus { is_leader: false, ..status }.calls_for_upkeep(false));
+        }
     }
 
     #[test]
