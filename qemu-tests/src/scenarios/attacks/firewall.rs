@@ -46,9 +46,11 @@ pub fn check_pods_cannot_reach_enrolment(kubectl: &Kubectl) -> Result<()> {
 /// The log has no such line.
 pub fn check_pod_attempt_is_logged(kubectl: &Kubectl, pod: &str) -> Result<()> {
     let address = get_node_address(kubectl)?;
-    // No reply arrives, so this command is expected to fail.
-    let _ = kubectl.exec(pod, &["nc", "-w", "3", &address, &ports::ENROLMENT.to_string()]);
-    check_dropped_packet_is_logged(kubectl, None)
+    await_condition("the journal to have the pod's attempt", || {
+        // No reply arrives, so this command is expected to fail.
+        let _ = kubectl.exec(pod, &["nc", "-w", "3", &address, &ports::ENROLMENT.to_string()]);
+        PollOutcome::from_result(check_dropped_packet_is_logged(kubectl, None))
+    })
 }
 
 /// Checks that the kernel log of a node (or of the only one) has a dropped packet to the enrolment port.

@@ -299,7 +299,7 @@ fn check_cluster_survives_loss(loss: &ControlPlaneLoss, containers_before: &str)
         let lease = kubectl.get(&["lease", "--namespace=kube-node-lease", WORKER])?;
         Ok(lease["spec"]["renewTime"].as_str().unwrap_or_default().to_owned())
     };
-    let before = get_renew_time()?;
+    let before = await_condition("the worker's lease", || PollOutcome::from_result(get_renew_time()))?;
     await_condition("the worker to renew its lease", || match get_renew_time() {
         Ok(now) if now > before => PollOutcome::Met(()),
         Ok(now) => PollOutcome::Pending(format!("it was renewed at {now}")),
@@ -316,13 +316,14 @@ fn check_cluster_survives_loss(loss: &ControlPlaneLoss, containers_before: &str)
         times.iter().map(|time| format!("{:.1}", time.as_secs_f64())).collect::<Vec<_>>().join(" and ")
     };
     println!(
-        "       without {}: first writes through {} and {} after {} s; outages at the workers' balancers {} s (target {} s)",
+        "       without {}: first writes through {} and {} after {} s; outages at the workers' balancers {} s (target {} s, at most {} s)",
         loss.lost.name,
         loss.remaining[0].name,
         loss.remaining[1].name,
         format_seconds(&write_delays),
         format_seconds(&outages),
-        FAILOVER_TARGET.as_secs()
+        FAILOVER_TARGET.as_secs(),
+        format_seconds(&[loss.max_outage])
     );
     // The target applies to machines that have a processor each. Here, five machines may share two.
     let too_long = write_delays.iter().chain(&outages).find(|time| **time > loss.max_outage);
