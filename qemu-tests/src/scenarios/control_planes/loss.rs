@@ -229,11 +229,11 @@ fn lose_and_replace_control_plane(
     for worker in WORKERS {
         check_no_secret_is_readable(kubectl, worker, NodeRole::Worker, tokens)?;
     }
+    agents.iter().try_for_each(|agent| agent.check_usage(kubectl))?;
     loss.remaining_apis.iter().try_for_each(|api| await_successful_write(api, "before the loss"))?;
     WORKERS.iter().try_for_each(|node| start_probe(kubectl, node))?;
     let containers = list_worker_containers(kubectl)?;
     loss.users.await_working_contexts(&CONTROL_PLANES)?;
-    agents.iter().try_for_each(|agent| agent.check_usage_since(kubectl))?;
     let leases = HeldLeases::read(kubectl, loss.lost.name)?;
     machines.remove(loss.lost.name).context("the lost control plane was started")?.cut_power()?;
     let cut = SystemTime::now();
