@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::api_objects::{CONTROL_PLANE_LABEL, Node};
+use crate::certificates::expiry::{CertificateStatus, Validity};
 use crate::cluster_records::NodeRecord;
 use crate::cluster_status::node_checks::{ANNOTATION, FailingCheck, NodeChecks};
 use crate::cluster_status::verdict::{ClusterObservation, ObservedNode, WriteFailure};
@@ -211,6 +212,24 @@ fn machine_that_its_clock_has_cut_off_is_neither_removed_nor_recovered() {
         assert!(status.findings[1].observed.contains(&format!("the clock of {name} is 365 days behind")));
         assert!(status.findings.iter().all(|it| it.fix.starts_with(&format!("let {name} reach a time server"))));
     }
+}
+
+#[test]
+fn slow_clock_of_the_only_control_plane_is_named() {
+    let judge = |time| {
+        let clock = ClockReading { name: "cp-1".to_owned(), address: build_address(0), is_control_plane: true, time };
+        let authority = CertificateStatus {
+            name: String::new(),
+            path: String::new(),
+            validity: Some(Validity::starting(1_800_000_000, 86_400)),
+            standing: None,
+            authority: true,
+            renew_at: None,
+        };
+        ClusterObservation { clocks: vec![clock], certificates: vec![authority], ..observe_healthy_cluster() }.judge(0)
+    };
+    assert_says(&judge(1_700_000_000), &["clock fails on cp-1", "let cp-1 reach a time server"]);
+    assert!(judge(1_800_000_000).findings.is_empty());
 }
 
 #[test]

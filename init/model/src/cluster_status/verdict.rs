@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use crate::api_objects::Node;
 use crate::certificates::UnixSeconds;
+use crate::certificates::expiry::CertificateStatus;
 use crate::check::CheckId;
 use crate::cluster_records::NodeRecord;
 use crate::cluster_status::metallb::{self, AddressPool};
@@ -46,6 +47,8 @@ pub struct ClusterObservation {
     pub upgrade: UpgradeState,
     /// The clocks of the control planes and of a few workers, if a machine is cut off. It can't report its own checks.
     pub clocks: Vec<ClockReading>,
+    /// The control plane's own, if clocks were read. They show a slow clock without a second control plane.
+    pub certificates: Vec<CertificateStatus>,
     pub unreadable: Vec<String>,
 }
 
@@ -135,7 +138,7 @@ impl ClusterObservation {
     /// A machine whose clock breaks certificates looks lost, but neither its removal nor a recovery of etcd is needed.
     fn judge_clocks(&self, findings: &mut Vec<ClusterFinding>) {
         for reading in &self.clocks {
-            let Some(clock) = reading.compare_with(&self.clocks).filter(|it| it.breaks_certificates) else { continue };
+            let Some(clock) = reading.find_certificate_fault(&self.clocks, &self.certificates) else { continue };
             let is_on_node = |finding: &ClusterFinding| finding.node.as_ref() == Some(&reading.name);
             findings.retain(|it| !is_on_node(it) || it.check != Some(CheckId::Clock));
             for finding in findings.iter_mut() {

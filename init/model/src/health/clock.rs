@@ -64,6 +64,16 @@ impl ClockReading {
         })
     }
 
+    /// Returns what is wrong with this clock, if either comparison shows that certificates may be refused for it.
+    pub fn find_certificate_fault(
+        &self,
+        readings: &[ClockReading],
+        certificates: &[CertificateStatus],
+    ) -> Option<WrongClock> {
+        let wrong = self.compare_with(readings).filter(|clock| clock.breaks_certificates);
+        wrong.or_else(|| self.compare_with_authorities(certificates))
+    }
+
     /// A boot advances the clock to the time that systemd-timesyncd saved last, so it mends none that is ahead.
     fn advise(&self, is_behind: bool, breaks_certificates: bool) -> String {
         let ClockReading { name, address, .. } = self;

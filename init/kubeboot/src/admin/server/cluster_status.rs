@@ -27,6 +27,7 @@ use crate::cluster::{fleet, metallb, volumes};
 use crate::etcd;
 use crate::mesh::members_socket::load_mesh_view;
 use crate::node::ThisNode;
+use crate::renewal::list_certificates;
 use crate::sys::clock;
 use crate::sys::error::{ErrorCause, HostError};
 use crate::sys::root::SystemRoot;
@@ -72,6 +73,9 @@ pub fn gather_cluster_status(root: &SystemRoot, this_node: &ThisNode) -> Cluster
     });
     seen.mesh = members.collect();
     seen.clocks = read_clocks(root, this_node, &seen);
+    if !seen.clocks.is_empty() {
+        seen.certificates = list_certificates(root, this_node).0;
+    }
     seen.judge(clock::unix_seconds())
 }
 

@@ -36,7 +36,7 @@ pub(super) fn restore_snapshot(
     let _lock = lock_maintenance(root)?;
     require_snapshot(root, name)?;
     require_settled_release(root)?;
-    let (others, quorums) = run_with_keepalives(sink, || await_quorums(root, &this_node.node))?;
+    let (others, quorums) = run_with_keepalives(sink, || await_quorums(root, this_node))?;
     let is_alone = |quorum: &Quorum| quorum.address == this_node.node.address && quorum.members.len() == 1;
     if let Some(quorum) = quorums.iter().find(|quorum| !(discard_newer_data && is_alone(quorum))) {
         let members = &quorum.members;

@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use model::api_objects::api_types;
+use model::certificates::expiry::CertificateStatus;
 use model::etcd::recovery::{Quorum, find_newer_member, plan_rejoin};
+use model::health::clock::ClockReading;
 use model::kubernetes::API_PORT;
 use model::records::NodeIdentity;
 use serde_json::json;
@@ -12,6 +14,7 @@ use serde_json::json;
 use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::sink::{AnswerSink, write_json};
+use crate::cluster::clocks::{read_other_clocks, read_own_clock};
 use crate::cluster::maintenance;
 use crate::etcd::recovery::{self, ANSWER_TIMEOUT, QUORUM_TIMEOUT, RETRY_PAUSE};
 use crate::etcd::{self, MembershipReply, snapshots};
@@ -45,20 +48,42 @@ pub(super) fn require_settled_release(root: &SystemRoot) -> Result<(), Maintenan
     Ok(())
 }
 
-/// Returns the other control planes, and the answers of all that have a quorum. Neither a certificate that can't be
-/// read nor an election counts as a lost quorum.
-pub(super) fn await_quorums(root: &SystemRoot, node: &NodeIdentity) -> Result<(Vec<IpAddr>, Vec<Quorum>), HostError> {
+/// Returns the other control planes, and the answers of all that have a quorum. A certificate that can't be read, a
+/// wrong clock and an election don't count as a lost quorum.
+pub(super) fn await_quorums(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+) -> Result<(Vec<IpAddr>, Vec<Quorum>), MaintenanceError> {
+    let node = &this_node.node;
     etcd::EtcdClient::new(root, &etcd::format_client_url(node.address))?;
     let others = recovery::list_other_control_planes(root, node);
     let all = [vec![node.address], others.clone()].concat();
     let find = || Some(recovery::find_quorums(root, &all)).filter(|quorums| !quorums.is_empty()).ok_or(());
-    Ok((others, wait::wait_until("a quorum", QUORUM_TIMEOUT, RETRY_PAUSE, find).unwrap_or_default()))
+    let quorums = wait::wait_until("a quorum", QUORUM_TIMEOUT, RETRY_PAUSE, find).unwrap_or_default();
+    if quorums.is_empty() {
+        let (clocks, (certificates, _)) =
+            (read_other_clocks(root, this_node, |_| false), renewal::list_certificates(root, this_node));
+        require_usable_clock(&read_own_clock(this_node), &clocks, &certificates)?;
+    }
+    Ok((others, quorums))
+}
+
+/// A machine that refuses every certificate finds no quorum, however healthy the others are.
+fn require_usable_clock(
+    own: &ClockReading,
+    others: &[ClockReading],
+    certificates: &[CertificateStatus],
+) -> Result<(), MaintenanceError> {
+    let Some(clock) = own.find_certificate_fault(others, certificates) else { return Ok(()) };
+    let choice = if others.is_empty() { "" } else { ". A control plane that is switched off is not compared" };
+    let reason = format!("this machine can't see whether etcd has a quorum: {}", clock.observed);
+    Err(refuse(reason, &format!("{}{choice}.", clock.fix)))
 }
 
 pub(super) fn recover_etcd(root: &SystemRoot, this_node: &ThisNode, sink: &mut dyn AnswerSink) -> MaintenanceResult {
     let (_lock, node) = (lock_maintenance(root)?, &this_node.node);
     require_settled_release(root)?;
-    let (others, quorums) = run_with_keepalives(sink, || await_quorums(root, node))?;
+    let (others, quorums) = run_with_keepalives(sink, || await_quorums(root, this_node))?;
     if let Some(quorum) = quorums.first() {
         let reason = format!("etcd has a quorum at {}, and a second one would split the cluster", quorum.address);
         return Err(refuse(reason, "see what each control plane needs: kubeboot --node ADDRESS etcd members"));
@@ -85,7 +110,7 @@ pub(super) fn recover_etcd(root: &SystemRoot, this_node: &ThisNode, sink: &mut d
 pub(super) fn rejoin_etcd(root: &SystemRoot, this_node: &ThisNode, sink: &mut dyn AnswerSink) -> MaintenanceResult {
     let (_lock, node) = (lock_maintenance(root)?, &this_node.node);
     require_settled_release(root)?;
-    let (_, quorums) = run_with_keepalives(sink, || await_quorums(root, node))?;
+    let (_, quorums) = run_with_keepalives(sink, || await_quorums(root, this_node))?;
     let chosen = plan_rejoin(&quorums, node.address).map_err(|refusal| refuse(&refusal, refusal.fix()))?;
     let addresses: Vec<IpAddr> = chosen.iter().map(|quorum| quorum.address).collect();
     run_with_keepalives(sink, || check_cluster_accepts(root, this_node, &addresses))?;
@@ -124,4 +149,29 @@ fn check_cluster_accepts(
         return Err(refuse(format!("the cluster has Kubernetes 1.{minor}, and this machine has 1.{own}"), join_anew));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use model::certificates::DAY;
+    use model::exit::Exit;
+
+    use crate::admin::server::etcd_recovery::*;
+
+    #[test]
+    fn quorum_is_not_taken_for_lost_while_the_clock_breaks_certificates() {
+        let read = |name: &str, time| ClockReading {
+            name: name.to_owned(),
+            address: [192, 0, 2, 1].into(),
+            is_control_plane: true,
+            time,
+        };
+        let check = |time| require_usable_clock(&read("cp-1", time), &[read("cp-2", 1000 * DAY)], &[]);
+        assert!(check(1000 * DAY).is_ok() && check(1000 * DAY - 5 * 3600).is_ok());
+        for time in [635 * DAY, 1365 * DAY] {
+            let Err(MaintenanceError::Explained(error)) = check(time) else { panic!("{time} is accepted") };
+            assert_eq!(error.exit, Exit::Rejected);
+            assert!(error.report.fix[0].starts_with("let cp-1 reach a time server"), "{error:?}");
+        }
+    }
 }
