@@ -17,14 +17,10 @@ fn build_config_map_path(name: &str) -> String {
 
 /// Returns the name of the admission webhook, if one has made the write of a record fail.
 pub fn find_blocking_webhook(error: &HostError) -> Option<&str> {
-    match error {
-        HostError::Context { error, .. } | HostError::Advice { error, .. } => find_blocking_webhook(error),
-        HostError::Classified { error, .. } => match error.downcast_ref::<ApiError>()? {
-            ApiError::ErrorResponse { request, message, .. } if request.contains(CONFIG_MAPS_PATH) => {
-                webhook::find_name(message)
-            }
-            _ => None,
-        },
+    match ApiError::find_in(error)? {
+        ApiError::ErrorResponse { request, message, .. } if request.contains(CONFIG_MAPS_PATH) => {
+            webhook::find_name(message)
+        }
         _ => None,
     }
 }

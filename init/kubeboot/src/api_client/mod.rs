@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use model::api_objects::{ApiResource, ApiResourceList, List, Node, ObjectReference, Status, format_node_path};
+use model::cluster_status::webhook;
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
 use model::records::ApiEndpoints;
 use reqwest::Method;
@@ -63,6 +64,8 @@ pub enum ApiError {
         server: String,
         /// What went wrong.
         reason: io::Error,
+        /// Whether the request was a write that may have arrived.
+        is_sent_write: bool,
     },
     /// The server returned an error.
     #[error("{request} was answered with {status}: {message}")]
@@ -87,6 +90,27 @@ fn describe_silence(server: &str, reason: &io::Error) -> String {
 impl ApiError {
     fn invalid_kubeconfig(problem: String) -> Self {
         ApiError::Kubeconfig(Box::new(HostError::unexpected(problem)))
+    }
+
+    /// Returns the failed request behind an error, however many operations wrap it.
+    pub fn find_in(error: &HostError) -> Option<&ApiError> {
+        match error {
+            HostError::Context { error, .. } | HostError::Advice { error, .. } => Self::find_in(error),
+            HostError::Classified { error, .. } => error.downcast_ref(),
+            _ => None,
+        }
+    }
+
+    /// Whether a write may take effect despite this error. etcd can commit what it has answered with a timeout, which
+    /// the API server passes on as a fault of its own. A webhook is asked before anything is stored.
+    pub fn may_have_written(&self) -> bool {
+        match self {
+            ApiError::Kubeconfig(_) => false,
+            ApiError::Unreachable { is_sent_write, .. } => *is_sent_write,
+            ApiError::ErrorResponse { request, status, message } => {
+                *status >= 500 && !request.starts_with("GET ") && webhook::find_name(message).is_none()
+            }
+        }
     }
 
     /// Returns the HTTP status if the server answered.
@@ -238,9 +262,11 @@ impl ApiClient {
         if let Some((name, address)) = fixed_address {
             builder = builder.resolve(name, address);
         }
-        let client = builder
-            .build()
-            .map_err(|error| ApiError::Unreachable { server: server.to_owned(), reason: http::extract_cause(error) })?;
+        let client = builder.build().map_err(|error| ApiError::Unreachable {
+            server: server.to_owned(),
+            reason: http::extract_cause(error),
+            is_sent_write: false,
+        })?;
         let server = server.trim_end_matches('/').to_owned();
         Ok(ApiClient { client, server, resources: Mutex::default(), time_limit: None, has_timed_out: false.into() })
     }
@@ -464,14 +490,16 @@ impl ApiClient {
             let timeout = request.timeout().map_or(limit, |own| limit.min(*own));
             *request.timeout_mut() = Some(timeout);
         }
+        let is_write = !request.method().is_safe() && !request.url().query().is_some_and(|it| it.contains("dryRun="));
         self.client.execute(request).map_err(|error| {
             self.has_timed_out.fetch_or(error.is_timeout(), Ordering::Relaxed);
-            self.unreachable_error(error)
+            let is_sent_write = is_write && !error.is_connect();
+            ApiError::Unreachable { server: self.server.clone(), reason: http::extract_cause(error), is_sent_write }
         })
     }
 
     fn unreachable_error(&self, error: impl std::error::Error + 'static) -> ApiError {
-        ApiError::Unreachable { server: self.server.clone(), reason: http::extract_cause(error) }
+        ApiError::Unreachable { server: self.server.clone(), reason: http::extract_cause(error), is_sent_write: false }
     }
 
     fn read_text(&self, response: Response) -> Result<String, ApiError> {

@@ -46,6 +46,25 @@ fn error_response_contains_the_servers_message() {
 }
 
 #[test]
+fn only_a_write_that_was_sent_and_not_refused_may_take_effect() {
+    let authority = create_authority();
+    let (timeout, webhook) = ("etcdserver: request timed out", r#"failed calling webhook "a.example.test": EOF"#);
+    let script = [(500, timeout), (500, timeout), (500, webhook), (403, "forbidden")];
+    let (address, server) =
+        start_server(&authority, script.map(|(code, text)| (code, json!({"message": text}))).into());
+    let api = create_client(&authority, &address);
+    let write = |api: &ApiClient| api.put("/x", &json!({})).unwrap_err().may_have_written();
+    assert!(!api.get("/x").unwrap_err().may_have_written());
+    assert_eq!([write(&api), write(&api), write(&api)], [true, false, false]);
+    server.join().unwrap();
+    assert!(!write(&create_client(&authority, "https://127.0.0.1:1")));
+    // The server reads the request, and its answer is no HTTP.
+    let (address, server) = start_server(&authority, vec![(0, json!({}))]);
+    assert!(write(&create_client(&authority, &address)));
+    server.join().unwrap();
+}
+
+#[test]
 fn denied_eviction_names_its_disruption_budget() {
     let authority = create_authority();
     let causes = json!([{"reason": "DisruptionBudget", "message": "the budget web needs 2 pods"}]);

@@ -242,7 +242,11 @@ mod tests {
         let authority = create_authority();
         let (server, _thread) = start_server(&authority, vec![list("other", "pods"), list("slow", "configmaps")]);
         let api = create_client(&authority, &server);
-        let error = HostError::from(ApiError::Unreachable { server, reason: std::io::ErrorKind::TimedOut.into() });
+        let error = HostError::from(ApiError::Unreachable {
+            server,
+            reason: std::io::ErrorKind::TimedOut.into(),
+            is_sent_write: false,
+        });
         let text = explain_write_failure(&api, &error).error;
         assert!(text.starts_with("the API server answers reads"), "{text}");
         assert!(text.ends_with("are in mutatingwebhookconfiguration slow"), "{text}");

@@ -8,7 +8,6 @@ use std::time::Duration;
 use model::certificates::{CertificateAuthority, CertificateSpec, UnixSeconds, signing_request};
 use model::cluster_records::objects::format_time;
 use model::cluster_records::{NEVER, TokenOrigin, TokenRecord};
-use model::cluster_status::webhook;
 use model::exit::{CommandError, Exit};
 use model::kubernetes::API_PORT;
 use model::token::NodeRole;
@@ -20,6 +19,7 @@ use protocol::admin::{AbortError, AdminRequest};
 use serde_json::{Value, json};
 use tracing::info;
 
+use crate::admin::server::error::explain_host_error;
 use crate::admin::server::programs::Programs;
 use crate::admin::server::recorded_admins::RecordedAdmins;
 use crate::admin::server::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
@@ -27,7 +27,7 @@ use crate::admin::server::store::{AccountStore, ClusterApi, find_user_bindings};
 use crate::admin::server::{maintenance, removal};
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::api_client::RenewableApiClient;
-use crate::api_client::config_maps::{ConfigMapApi, find_blocking_webhook};
+use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::{ClusterNodeRemoval, RemovalLookup};
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
@@ -40,7 +40,7 @@ use crate::sys::root::SystemRoot;
 const STATUS_HINT: &str = "see how the cluster is: kubeboot status --cluster";
 
 fn explain_failure(summary: &str, error: &HostError) -> CommandError {
-    CommandError::new(Exit::Failure, summary, error, find_blocking_webhook(error).map_or(STATUS_HINT, |_| webhook::FIX))
+    explain_host_error(summary, error, STATUS_HINT)
 }
 
 /// Handles admins' requests on a control plane.
@@ -444,11 +444,10 @@ impl ControlPlaneAdmin {
         let (own, others): (Vec<_>, Vec<_>) = bindings.into_iter().partition(|binding| binding.managed_by_kubeboot);
         let mut deleted_bindings = Vec::new();
         for binding in &own {
-            let state = match deleted_bindings.as_slice() {
-                [] => "Nothing was changed.".to_owned(),
-                deleted => format!("Deleted: {}.", deleted.join(", ")),
-            };
-            self.cluster_api.delete(&binding.api_path()).map_err(|reason| failed(reason).with_state(state))?;
+            self.cluster_api.delete(&binding.api_path()).map_err(|reason| match deleted_bindings.as_slice() {
+                [] => failed(reason),
+                deleted => failed(reason).with_state(format!("Deleted: {}.", deleted.join(", "))),
+            })?;
             deleted_bindings.push(binding.to_string());
         }
         if let Some(user) = &user {
@@ -480,9 +479,14 @@ mod tests {
 
     #[test]
     fn write_that_times_out_leads_to_the_status_that_tries_a_write() {
-        let error = ApiError::Unreachable { server: "https://a".into(), reason: std::io::ErrorKind::TimedOut.into() };
+        let error = ApiError::Unreachable {
+            server: "https://a".into(),
+            reason: std::io::ErrorKind::TimedOut.into(),
+            is_sent_write: true,
+        };
         let report = explain_failure("No token was created", &error.into()).report;
         assert_eq!(report.reasons, ["a request to the API server at https://a timed out"]);
+        assert!(report.state.starts_with("It may have been done"), "{report:?}");
         assert!(report.fix[0].ends_with("kubeboot status --cluster"), "{report:?}");
     }
 }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use model::api_objects::format_node_pods_path;
-use model::cluster_status::webhook;
 use model::etcd::snapshots::SnapshotKind;
-use model::exit::{CommandError, Exit};
 use model::node_removal::list_drain_warnings;
 use protocol::admin::AbortError;
 use protocol::admin::key_line::AdminKeyLine;
@@ -13,14 +11,13 @@ use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, ResetTarget};
 use serde_json::json;
 
 use crate::admin::server::cluster_status::gather_cluster_status;
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, RETRY_FIX, explain_host_error, refuse};
 use crate::admin::server::etcd_data::{require_snapshot, restore_snapshot, send_backup};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::node::{maintain_node, stop_without_var};
 use crate::admin::server::service::Caller;
 use crate::admin::server::{addons, etcd_recovery, fence, reset, settings, upgrade, volumes};
 use crate::admin::sink::{AnswerSink, write_json};
-use crate::api_client::config_maps::find_blocking_webhook;
 use crate::cluster::maintenance;
 use crate::cluster::own_manifests::ApplyOptions;
 use crate::cluster::volumes::list_local_volumes;
@@ -45,11 +42,7 @@ pub(super) fn handle_request(
 ) -> Result<u8, AbortError> {
     let summary = request.failure_summary();
     dispatch_request(root, caller, request, admins, sink).map_err(|error| match error {
-        MaintenanceError::Host(error) => {
-            let fix = find_blocking_webhook(&error).map(|_| webhook::FIX).or(error.root_cause().suggest_fix());
-            let fix = fix.unwrap_or("remove the cause, and run the command again.");
-            CommandError::new(Exit::Failure, summary, error, fix).into()
-        }
+        MaintenanceError::Host(error) => explain_host_error(summary, &error, RETRY_FIX).into(),
         MaintenanceError::Explained(mut error) => {
             error.report.summary = summary.to_owned();
             error.into()

@@ -46,7 +46,10 @@ pub fn remove_node(
             Err(RemovalStepError::Aborted(AbortError::Failed(error))) => return Err(error.with_state(state()).into()),
             Err(RemovalStepError::Aborted(AbortError::OutputClosed)) => return Err(AbortError::OutputClosed),
             Err(RemovalStepError::Failed(reason)) => {
-                return Err(build_removal_error(&facts.name, &reason.to_string()).with_state(state()).into());
+                // A step has several writes, and one whose answer is lost may take effect too.
+                let unsure = "The step that failed may have taken effect, wholly or in part.".to_owned();
+                let state = if completed.is_empty() { unsure } else { format!("{} {unsure}", state()) };
+                return Err(build_removal_error(&facts.name, &reason.to_string()).with_state(state).into());
             }
         }
         completed.push(step.completion_message());

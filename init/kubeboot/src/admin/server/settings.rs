@@ -16,7 +16,9 @@ use protocol::admin::maintenance::SettingsAction;
 use serde_json::{Value, json};
 
 use crate::admin::server::correction;
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult, refuse, refuse_with_reasons, reject_input};
+use crate::admin::server::error::{
+    MaintenanceError, MaintenanceResult, RETRY_FIX, explain_host_error, refuse, refuse_with_reasons, reject_input,
+};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::service::Caller;
 use crate::admin::sink::{AnswerSink, write_json};
@@ -124,7 +126,10 @@ impl Cluster<'_> {
             object.state.adopt_revision(revision.clone(), Some((self.admin, options)), usual, clock::unix_seconds());
             Ok::<_, Infallible>(self.build_view(object, nodes))
         };
-        let Ok(view) = store::update_object_with(self.api, |_| Ok(nodes.clone()), adopt)?;
+        let Ok(view) = store::update_object_with(self.api, |_| Ok(nodes.clone()), adopt).map_err(|error| {
+            let state = "The text is stored all the same, and may be rolled out without this command's options.";
+            MaintenanceError::Explained(explain_host_error("", &error, RETRY_FIX).with_state(state))
+        })?;
         Ok(view)
     }
 
@@ -144,4 +149,27 @@ fn roll_back_machine(root: &SystemRoot) -> Result<(), MaintenanceError> {
         return Err(refuse("the machine has only the settings of its first boot", "see them: kubeboot status --why"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use model::settings::addons::Selection;
+
+    use crate::admin::server::settings::*;
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+    use crate::server::tests::real::create_founder_at;
+
+    #[test]
+    fn failure_after_the_text_was_stored_announces_its_rollout() {
+        let (folder, authority) = (tempfile::tempdir().unwrap(), create_authority());
+        let this_node = &create_founder_at(&SystemRoot::at(folder.path()), [192, 0, 2, 1].into());
+        let selection = Selection::from_settings(&this_node.settings).to_config_map();
+        let mut script = vec![(404, json!({})), (200, json!({"items": []})), (200, selection)];
+        script.extend([404, 201, 500].map(|status| (status, json!({}))));
+        let (address, server) = start_server(&authority, script);
+        let cluster = Cluster { api: &create_client(&authority, &address), this_node, admin: "ada" };
+        let Err(MaintenanceError::Explained(error)) = cluster.apply_text("", None, None) else { panic!("no state") };
+        assert!(error.report.state.starts_with("The text is stored"), "{error:?}");
+        assert!(server.join().unwrap()[4].starts_with("POST "));
+    }
 }

@@ -209,6 +209,9 @@ fn forbidden_and_failed_removals_report_reason_and_state() {
     assert!(error.report.state.starts_with("So far: no new pods are scheduled on it; "), "{error:?}");
     assert!(error.report.fix[0].contains("the removal continues from there"));
     cluster.wait_for_log("node remove w-7 without drain: not done");
+    *drain.failing_step.lock().unwrap() = Some(RemovalStep::Cordon);
+    let error = cluster.request(ADA, &build_removal_request("w-7", None)).unwrap_err();
+    assert!(error.report.state.starts_with("The step that failed may have taken effect"), "{error:?}");
 }
 
 #[test]
