@@ -64,7 +64,7 @@ impl Agent<'_> {
         self.serve_admins();
         // `serve_admins` has logged why there is none.
         let Some(enrolment) = &self.enrolment else { return Ok(Outcome::Postponed(Duration::ZERO)) };
-        enrolment.prepare_objects()?;
+        let update_failure = enrolment.prepare_objects()?;
         if !enrolment.is_open() {
             // Other machines rely on the cluster from now on. With this marker, later boots treat missing etcd data
             // as an error instead of creating it again.
@@ -72,7 +72,7 @@ impl Agent<'_> {
             enrolment.open();
             info!("machines with a token can join on port {PORT}");
         }
-        Ok(Outcome::Done)
+        update_failure.map_or(Ok(Outcome::Done), Err)
     }
 
     /// Tasks wait for this, because the cluster's objects are not prepared before, and enrolment must not wait for them.

@@ -126,9 +126,12 @@ impl EnrolmentServer {
     /// this node's own record, and the bootstrap tokens. The agent repeats this in each round; existing
     /// objects stay.
     ///
+    /// Returns why this node's existing record was not updated. That must not keep enrolment closed: other machines
+    /// follow a new address only afterwards, and a webhook that refuses the write may need them for its pod.
+    ///
     /// # Errors
     /// The first step that fails.
-    pub fn prepare_objects(&self) -> Result<(), HostError> {
+    pub fn prepare_objects(&self) -> Result<Option<HostError>, HostError> {
         self.api.ensure_namespace()?;
         self.admin_service.refresh_admins()?;
         issue::ensure_mesh_key(&self.root)?;
@@ -136,7 +139,7 @@ impl EnrolmentServer {
         let (node, public_key) = (&self.this_node.node, issue::ensure_node_key(&self.root)?.public_key());
         let record =
             NodeRecord { name: node.name.clone(), role: NodeRole::ControlPlane, public_key, address: node.address };
-        if self.this_node.settings.role == Some(Role::Init) {
+        let recorded = if self.this_node.settings.role == Some(Role::Init) {
             // A machine that was restored from a backup may have the name of the control plane that it replaces.
             let is_predecessor = |old: NodeRecord| old.role == record.role && old.public_key != public_key;
             if self.this_node.settings.restore.is_some()
@@ -144,11 +147,16 @@ impl EnrolmentServer {
             {
                 self.store.delete_node(&node.name)?;
             }
-            self.store.record_node(&record, clock::unix_seconds())?;
+            self.store.record_node(&record, clock::unix_seconds())
         } else {
-            self.store.update_address(&record)?;
+            self.store.update_address(&record)
+        };
+        let has_record =
+            || matches!(self.store.find_node(&node.name), Ok(Some(it)) if it.record.public_key == public_key);
+        match recorded {
+            Err(error) if !has_record() => Err(error),
+            _ => self.create_bootstrap_tokens(clock::unix_seconds()).map(|()| recorded.err()),
         }
-        self.create_bootstrap_tokens(clock::unix_seconds())
     }
 
     /// Records the admins from this machine's settings. Needs [`EnrolmentServer::prepare_objects`] first.
@@ -302,5 +310,37 @@ impl server::ServerBackend for EnrolmentServer {
         self.ensure_open()?;
         let api = self.api.api();
         issue::build_grant(&self.root, &self.this_node, &api, &admission.node, certificates, clock::unix_seconds())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::cluster_records::objects::NodeObject;
+    use serde_json::json;
+
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+    use crate::server::control_plane::*;
+    use crate::server::tests::real::create_founder_at;
+
+    #[test]
+    fn refused_write_keeps_enrolment_closed_only_without_a_record() {
+        let (folder, authority) = (tempfile::tempdir().unwrap(), create_authority());
+        let root = SystemRoot::at(folder.path());
+        let this_node = create_founder_at(&root, [192, 0, 2, 2].into());
+        files::remove_file(&root.path(paths::BOOTSTRAP_TOKENS)).unwrap();
+        let prepare = |record: (u16, serde_json::Value)| {
+            let mut script = vec![(200, json!({"items": []})); 3];
+            script.extend([record.clone(), (500, json!({"message": "a dead webhook"})), record]);
+            let api = create_client(&authority, &start_server(&authority, script).0);
+            let api = Arc::new(RenewableApiClient::new(Arc::new(api)));
+            EnrolmentServer::new(&root, &this_node, api, None).unwrap().prepare_objects()
+        };
+        let (name, public_key) = (this_node.node.name.clone(), issue::ensure_node_key(&root).unwrap().public_key());
+        let record = NodeRecord { name, role: NodeRole::ControlPlane, public_key, address: [192, 0, 2, 1].into() };
+        let old =
+            NodeObject { record, enrolled: true, token_id: None, admitted_at: 1, resource_version: Some("1".into()) };
+        for error in [prepare((200, old.to_json())).unwrap().unwrap(), prepare((404, json!({}))).unwrap_err()] {
+            assert!(error.to_string().ends_with("a dead webhook"), "{error}");
+        }
     }
 }

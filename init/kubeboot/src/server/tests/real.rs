@@ -307,7 +307,7 @@ fn check_expired_tokens_stay_deleted(
         threads.map(|thread| thread.join().unwrap())
     });
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    enrolments.iter().for_each(|enrolment| enrolment.prepare_objects().unwrap());
+    enrolments.iter().for_each(|enrolment| assert_eq!(enrolment.prepare_objects(), Ok(None)));
     assert_eq!(list_tokens(store), []);
     let result = join_machine(address, "late", 70, Seed::new(SEED).join_token(NodeRole::Worker));
     assert!(matches!(result, Err(HandshakeError::Rejected { rejection: Rejection::NotAccepted, .. })));
