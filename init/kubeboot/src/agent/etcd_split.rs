@@ -1,6 +1,7 @@
 //! Stops this machine's control plane if etcd was recovered on another one. Members that were off during a recovery may
 //! have a quorum of the old etcd when they return.
 
+use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use model::records::NodeIdentity;
 use tracing::warn;
 
 use crate::etcd::recovery;
+use crate::mesh::members_socket::query_agent;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 use crate::sys::{supervise, wait};
@@ -31,8 +33,16 @@ fn check_for_split(root: &SystemRoot, node: &NodeIdentity) -> Result<Duration, H
         // Another thread may have been writing the manifests.
         return recovery::stop_static_pods(root).map(|()| CHECK_INTERVAL);
     }
-    let Ok(successors) = recovery::find_successors(root, node) else { return Ok(START_INTERVAL) };
+    let Ok(successors) = recovery::find_successors(root, node, |names| locate_in_mesh(root, names)) else {
+        return Ok(START_INTERVAL);
+    };
     let Some(address) = successors.first() else { return Ok(CHECK_INTERVAL) };
     warn!("etcd was recovered at {address}, so the static pods stop: {}", recovery::describe_left_out());
     recovery::leave_out(root, &successors).map(|()| START_INTERVAL)
+}
+
+fn locate_in_mesh(root: &SystemRoot, names: &[&str]) -> Vec<IpAddr> {
+    let members = query_agent(root).into_iter().flat_map(|view| view.members);
+    let named = members.filter(|it| it.role == "control-plane" && it.state != "down" && names.contains(&&*it.name));
+    named.filter_map(|member| Some(member.address.parse::<SocketAddr>().ok()?.ip())).take(names.len()).collect()
 }

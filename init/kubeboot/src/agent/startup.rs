@@ -140,6 +140,8 @@ impl Agent<'_> {
         let mut backoff = wait::Backoff::new(MAX_RETRY_PAUSE, MAX_RETRY_PAUSE);
         loop {
             self.work_while_waiting(watch, &mut next_renewal, events);
+            // `etcd rejoin` looks for the quorum at these addresses, and it may move meanwhile.
+            self.save_mesh_endpoints();
             backoff.pause();
         }
     }

@@ -88,6 +88,11 @@ pub fn record_former_members(root: &SystemRoot, others: &[IpAddr]) -> Result<(),
     }
 }
 
+/// Returns what [`record_former_members`] has recorded, until etcd has a second member again.
+pub fn list_former_members(root: &SystemRoot) -> Vec<IpAddr> {
+    read_addresses(root, paths::ETCD_FORMER_MEMBERS)
+}
+
 /// Stops etcd and the other static pods, also for later boots. etcd goes on at `addresses`. No data is deleted.
 pub fn leave_out(root: &SystemRoot, addresses: &[IpAddr]) -> Result<(), HostError> {
     let marked = write_addresses(root, paths::ETCD_LEFT_OUT, addresses);
@@ -117,16 +122,23 @@ pub fn stop_static_pods(root: &SystemRoot) -> Result<(), HostError> {
 /// cluster would be split in two. Only this member's own list counts: another machine's may be of an older etcd.
 /// A member that was recovered marks itself here, and nobody yields to an etcd without such a mark.
 ///
+/// A successor that has moved tells only its own etcd. So `locate` is asked for the present addresses of the members
+/// that are missed at their recorded ones, by their names.
+///
 /// # Errors
 /// This machine's member does not run, or does not take the mark.
-pub fn find_successors(root: &SystemRoot, node: &NodeIdentity) -> Result<Vec<IpAddr>, HostError> {
+pub fn find_successors(
+    root: &SystemRoot,
+    node: &NodeIdentity,
+    locate: impl FnOnce(&[&str]) -> Vec<IpAddr>,
+) -> Result<Vec<IpAddr>, HostError> {
     let known = read_known_members(root, node.address, ANSWER_TIMEOUT)?;
     let Some(own) = known.iter().find(|member| member.name == node.name) else { return Ok(Vec::new()) };
     let others = known.iter().filter(|member| member.id != own.id);
     let mut others: Vec<IpAddr> = others.filter_map(|member| etcd::find_address(&member.peer_urls)).collect();
     let is_alone = known.len() == 1;
     if is_alone {
-        others = read_addresses(root, paths::ETCD_FORMER_MEMBERS);
+        others = list_former_members(root);
     }
     let connect = |address| EtcdClient::new(root, &format_client_url(address));
     if is_alone && !others.is_empty() {
@@ -136,6 +148,13 @@ pub fn find_successors(root: &SystemRoot, node: &NodeIdentity) -> Result<Vec<IpA
         }
     }
     let mut quorums = find_quorums(root, &others);
+    let answers_at = |address| quorums.iter().any(|quorum| Some(quorum.address) == address);
+    let missed = known.iter().filter(|it| it.id != own.id && !answers_at(etcd::find_address(&it.peer_urls)));
+    let missed: Vec<&str> = missed.map(|member| member.name.as_str()).collect();
+    if !missed.is_empty() {
+        let moved: Vec<IpAddr> = locate(&missed).into_iter().filter(|address| !others.contains(address)).collect();
+        quorums.extend(find_quorums(root, &moved));
+    }
     if quorums.iter().any(|quorum| quorum.has_member(own.id)) && !files::exists(&root.path(paths::RESTORED_ETCD_DATA)) {
         // A record that stays costs only requests.
         let _ = remove_marker(root, paths::ETCD_FORMER_MEMBERS);

@@ -18,6 +18,7 @@ use tracing::info;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::api_client::{ApiClient, ApiError};
 use crate::enrolment::client as enrolment_client;
+use crate::etcd::recovery::list_former_members;
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
 use crate::node::{ThisNode, mesh_key};
@@ -143,7 +144,8 @@ impl MeshController {
         let own_address = SocketAddr::new(self.this_node.node.address, PORT);
         let addresses =
             self.known_servers().into_iter().flat_map(|server| enrolment_client::resolve_ip_addresses(&server));
-        let addresses = addresses.chain(self.node_addresses.iter().copied());
+        // Old members of etcd must meet the one that was recovered, although it may have moved since.
+        let addresses = addresses.chain(self.node_addresses.iter().copied()).chain(list_former_members(&self.root));
         let seeds: BTreeSet<SocketAddr> = addresses.map(|address| SocketAddr::new(address, PORT)).collect();
         let seeds: Vec<SocketAddr> = seeds.into_iter().filter(|seed| *seed != own_address).collect();
         // If no name can be resolved, the mesh keeps the previous addresses.

@@ -120,7 +120,21 @@ impl ControlPlane {
 
     /// Asks again after an error, as the agent does. A report of health may have come from another member.
     fn find_successors(&self) -> Vec<IpAddr> {
-        await_value("the own etcd", || find_successors(&self.root, &self.node).map_err(|error| error.to_string()))
+        await_value("the own etcd", || {
+            find_successors(&self.root, &self.node, |_| Vec::new()).map_err(|error| error.to_string())
+        })
+    }
+
+    /// Lets this member go on at the address of `other`, which has its name.
+    fn move_to(&mut self, other: &mut ControlPlane) {
+        self.etcd = None;
+        let target = other.root.path(paths::ETCD_DATA);
+        std::fs::create_dir_all(&target).unwrap();
+        std::fs::rename(self.root.path(paths::ETCD_DATA), target).unwrap();
+        other.boot();
+        await_value("the moved member", || {
+            find_quorums(&other.root, &[other.node.address]).pop().ok_or_else(String::new)
+        });
     }
 
     fn rejoin(&mut self) {
@@ -175,6 +189,15 @@ fn three_members_recover_their_quorum_as_one_cluster() {
             [&two, &one, &three].map(ControlPlane::find_successors),
             [vec![], vec![address(2)], vec![address(2)]]
         );
+
+        let mut moved = ControlPlane::create(&folder, 4);
+        moved.node.name.clone_from(&two.node.name);
+        two.move_to(&mut moved);
+        assert!(one.find_successors().is_empty(), "the old etcd does not learn of the move");
+        let locate = |names: &[&str]| Vec::from_iter(names.contains(&"cp-2").then(|| address(4)));
+        assert_eq!(find_successors(&one.root, &one.node, locate), Ok(vec![address(4)]));
+        moved.move_to(&mut two);
+
         one.etcd = None;
         three.recover();
         assert_eq!([&three, &two].map(ControlPlane::find_successors), [vec![address(2)], vec![]]);
