@@ -54,10 +54,17 @@ impl FromStr for Step {
             format!("there is no event {name:?}, only {}", events().map(|it| it.name).collect::<Vec<_>>().join(", "))
         })?;
         let variant = event.variants.iter().find(|known| **known == variant);
-        let variant = variant.with_context(|| format!("{name} has the variants {}", event.variants.join(", ")))?;
-        let (start, seconds) = (start.parse()?, seconds.parse()?);
+        let variant = variant.with_context(|| {
+            let mut variants = event.variants.to_vec();
+            variants.dedup();
+            format!("{name} has the variants {}", variants.join(", "))
+        })?;
+        let parse = |word: &str, text: &str| {
+            text.parse::<u64>().ok().with_context(|| format!("expected a whole number after {word:?}, found {text:?}"))
+        };
+        let (start, seconds) = (parse("at", start)?, parse("for", seconds)?);
         ensure!(u64::max(start, seconds) <= MAX_SECONDS, "a time can be at most {MAX_SECONDS} seconds");
-        Ok(Self { start, event, machine: machine.parse()?, seconds, variant })
+        Ok(Self { start, event, machine: parse("on", machine)?.try_into()?, seconds, variant })
     }
 }
 
@@ -170,7 +177,8 @@ mod tests {
         for (text, expected) in [
             ("\nat 0 flood short on 0 for 5", "line 2"),
             ("at 0 flood short on 0 for 5", "power-cut"),
-            ("at 0 power-cut long on 0 for 5", "has the variants"),
+            ("at 0 power-cut long on 0 for 5", "has the variants short, all, stays-off"),
+            ("at 0 power-cut short on worker for 5", r#"number after "on", found "worker""#),
             ("at 0 power-cut short on 0 for 99999", "at most 3600"),
             ("power-cut", "expected: at SECONDS"),
             ("# nothing", "no event"),
