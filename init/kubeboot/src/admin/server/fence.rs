@@ -46,7 +46,9 @@ pub(super) fn fence_node(
 
 fn find_sign_of_life(root: &SystemRoot, api: &ApiClient, node: &Node) -> Result<Option<String>, HostError> {
     if is_kubelet_reporting(node) {
-        return Ok(Some("its kubelet has reported a short while ago".to_owned()));
+        // After an outage of the API, the Node of a machine that has been off for long still has its last state.
+        let sign = "the cluster has not missed its kubelet yet, which takes a minute with a working controller-manager";
+        return Ok(Some(sign.to_owned()));
     }
     let members = query_agent(root).map(|view| view.members).unwrap_or_default();
     if members.iter().any(|member| member.name == node.metadata.name && member.state == "alive") {
