@@ -8,8 +8,6 @@ use crate::api_client::ApiError;
 use crate::api_client::config_maps::find_blocking_webhook;
 use crate::sys::error::HostError;
 
-pub(super) const RETRY_FIX: &str = "remove the cause, and run the command again.";
-
 pub(super) enum MaintenanceError {
     /// An operation failed, and nothing before it has changed anything.
     Host(HostError),
@@ -59,5 +57,30 @@ pub(super) fn explain_host_error(summary: &str, error: &HostError, other_fix: &s
     match ApiError::find_in(error).is_some_and(ApiError::may_have_written) {
         true => explained.with_state("It may have been done all the same, because the write was sent."),
         false => explained,
+    }
+}
+
+/// Does the same for a maintenance request. An API server that fails does not tell why, such as for a lost quorum.
+pub(super) fn explain_maintenance_failure(summary: &str, error: &HostError) -> CommandError {
+    let fix = match ApiError::find_in(error) {
+        Some(ApiError::Unreachable { .. } | ApiError::ErrorResponse { status: 429 | 500.., .. }) => {
+            "run the command again. If it fails again, see why: kubeboot --node CONTROL-PLANE status --cluster"
+        }
+        _ => "remove the cause, and run the command again.",
+    };
+    explain_host_error(summary, error, fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::server::error::*;
+
+    #[test]
+    fn silent_api_server_leads_to_the_status_of_the_cluster() {
+        let (server, reason) = ("https://a".to_owned(), std::io::ErrorKind::TimedOut.into());
+        let silence = HostError::from(ApiError::Unreachable { server, reason, is_sent_write: false }).context("read");
+        let report = explain_maintenance_failure("", &silence).report;
+        assert!(report.fix[0].ends_with("status --cluster") && report.state == "Nothing was changed.", "{report:?}");
+        assert!(!explain_maintenance_failure("", &HostError::Panic).report.fix[0].contains("status"));
     }
 }

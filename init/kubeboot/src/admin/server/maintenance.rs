@@ -11,7 +11,7 @@ use protocol::admin::maintenance::{MaintenanceRequest, NodeAction, ResetTarget};
 use serde_json::json;
 
 use crate::admin::server::cluster_status::gather_cluster_status;
-use crate::admin::server::error::{MaintenanceError, MaintenanceResult, RETRY_FIX, explain_host_error, refuse};
+use crate::admin::server::error::{MaintenanceError, MaintenanceResult, explain_maintenance_failure, refuse};
 use crate::admin::server::etcd_data::{require_snapshot, restore_snapshot, send_backup};
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::node::{maintain_node, stop_without_var};
@@ -42,7 +42,7 @@ pub(super) fn handle_request(
 ) -> Result<u8, AbortError> {
     let summary = request.failure_summary();
     dispatch_request(root, caller, request, admins, sink).map_err(|error| match error {
-        MaintenanceError::Host(error) => explain_host_error(summary, &error, RETRY_FIX).into(),
+        MaintenanceError::Host(error) => explain_maintenance_failure(summary, &error).into(),
         MaintenanceError::Explained(mut error) => {
             error.report.summary = summary.to_owned();
             error.into()

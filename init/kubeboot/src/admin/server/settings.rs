@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::admin::server::correction;
 use crate::admin::server::error::{
-    MaintenanceError, MaintenanceResult, RETRY_FIX, explain_host_error, refuse, refuse_with_reasons, reject_input,
+    MaintenanceError, MaintenanceResult, explain_maintenance_failure, refuse, refuse_with_reasons, reject_input,
 };
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::service::Caller;
@@ -128,7 +128,7 @@ impl Cluster<'_> {
         };
         let Ok(view) = store::update_object_with(self.api, |_| Ok(nodes.clone()), adopt).map_err(|error| {
             let state = "The text is stored all the same, and may be rolled out without this command's options.";
-            MaintenanceError::Explained(explain_host_error("", &error, RETRY_FIX).with_state(state))
+            MaintenanceError::Explained(explain_maintenance_failure("", &error).with_state(state))
         })?;
         Ok(view)
     }
