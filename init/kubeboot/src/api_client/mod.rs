@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it is an HTTP client")]
 
 pub mod config_maps;
+mod error;
 pub mod paging;
 pub mod watch;
 
@@ -16,8 +17,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use base64::Engine;
+pub use error::ApiError;
 use model::api_objects::{ApiResource, ApiResourceList, List, Node, ObjectReference, Status, format_node_path};
-use model::cluster_status::webhook;
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
 use model::records::ApiEndpoints;
 use reqwest::Method;
@@ -32,7 +33,7 @@ use serde_json::Value;
 use tracing::debug;
 use zeroize::Zeroizing;
 
-use crate::sys::error::{Context, ErrorCause, HostError};
+use crate::sys::error::{Context, HostError};
 use crate::sys::http;
 
 /// The field manager of the objects that kubeboot applies.
@@ -50,89 +51,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_RESPONSE_SIZE: u64 = 32 << 20;
 /// The EndpointSlice in which the API servers publish their addresses. Workers may read it.
 const API_SERVERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
-
-/// The reason why a request failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ApiError {
-    /// The kubeconfig can't be used.
-    #[error("the kubeconfig can't be used: {0}")]
-    Kubeconfig(Box<HostError>),
-    /// Nothing answered at the server's address, or what answered is not an API server.
-    #[error("{}", describe_silence(server, reason))]
-    Unreachable {
-        /// The server's URL.
-        server: String,
-        /// What went wrong.
-        reason: io::Error,
-        /// Whether the request was a write that may have arrived.
-        is_sent_write: bool,
-    },
-    /// The server returned an error.
-    #[error("{request} was answered with {status}: {message}")]
-    ErrorResponse {
-        /// The request, such as `GET /api/v1/nodes/x`.
-        request: String,
-        /// The HTTP status.
-        status: u16,
-        /// The server's message.
-        message: String,
-    },
-}
-
-/// A server that lets one request wait may answer all others, as when a webhook holds a write up.
-fn describe_silence(server: &str, reason: &io::Error) -> String {
-    match reason.kind() {
-        io::ErrorKind::TimedOut => format!("a request to the API server at {server} timed out"),
-        _ => format!("no API server answers at {server}: {reason}"),
-    }
-}
-
-impl ApiError {
-    fn invalid_kubeconfig(problem: String) -> Self {
-        ApiError::Kubeconfig(Box::new(HostError::unexpected(problem)))
-    }
-
-    /// Returns the failed request behind an error, however many operations wrap it.
-    pub fn find_in(error: &HostError) -> Option<&ApiError> {
-        match error {
-            HostError::Context { error, .. } | HostError::Advice { error, .. } => Self::find_in(error),
-            HostError::Classified { error, .. } => error.downcast_ref(),
-            _ => None,
-        }
-    }
-
-    /// Whether a write may take effect despite this error. etcd can commit what it has answered with a timeout, which
-    /// the API server passes on as a fault of its own. A webhook is asked before anything is stored.
-    pub fn may_have_written(&self) -> bool {
-        match self {
-            ApiError::Kubeconfig(_) => false,
-            ApiError::Unreachable { is_sent_write, .. } => *is_sent_write,
-            ApiError::ErrorResponse { request, status, message } => {
-                *status >= 500 && !request.starts_with("GET ") && webhook::find_name(message).is_none()
-            }
-        }
-    }
-
-    /// Returns the HTTP status if the server answered.
-    pub fn status(&self) -> Option<u16> {
-        match self {
-            ApiError::ErrorResponse { status, .. } => Some(*status),
-            _ => None,
-        }
-    }
-}
-
-impl From<ApiError> for HostError {
-    fn from(error: ApiError) -> Self {
-        let cause = match &error {
-            ApiError::Kubeconfig(error) => error.root_cause(),
-            ApiError::Unreachable { reason, .. } => ErrorCause::of(reason),
-            ApiError::ErrorResponse { status: 401 | 403, .. } => ErrorCause::Refused,
-            ApiError::ErrorResponse { .. } => ErrorCause::Other,
-        };
-        HostError::Classified { cause, error: Box::new(error) }
-    }
-}
 
 /// A client for one API server. It keeps its connection open between requests.
 pub struct ApiClient {
