@@ -111,7 +111,7 @@ fn admins_manage_two_control_planes_with_a_real_api_server() {
             .unwrap(),
         ))
     });
-    planes.iter().for_each(|plane| plane.prepare_objects().and_then(|_| plane.record_admins()).unwrap());
+    planes.iter().for_each(|plane| assert_eq!((plane.prepare_objects(), plane.record_admins()), (Ok(None), Ok(()))));
     let cluster = RealCluster {
         control_planes: planes.each_ref().map(fixture::serve_on_loopback),
         fingerprint: compute_fingerprint(&this_node.cluster.identity_public_key()),

@@ -119,7 +119,7 @@ fn worker_joins_and_has_only_the_permissions_of_its_agent() {
     let enrolment = Arc::new(real::open_enrolment(
         EnrolmentServer::new(&founder, &founder_node, Arc::new(RenewableApiClient::new(admin.clone())), None).unwrap(),
     ));
-    enrolment.prepare_objects().unwrap();
+    assert_eq!(enrolment.prepare_objects(), Ok(None));
     let server = real::serve_on_loopback(&enrolment);
     let w1 = build_node("w-1");
 

@@ -130,7 +130,7 @@ fn check_agent_takes_over(root: &SystemRoot, this_node: &ThisNode, api: &Arc<Api
     crate::cluster::inventory::apply_addons(api, &addons::build_addons(&this_node.settings, &inputs), true).unwrap();
     reconcile::ensure_policies(api, &Default::default()).unwrap();
     let server = EnrolmentServer::new(root, this_node, Arc::new(RenewableApiClient::new(api.clone())), None).unwrap();
-    server.prepare_objects().unwrap();
+    assert_eq!(server.prepare_objects(), Ok(None));
     let mut damaged = Vec::new();
     assert_eq!(server.store.list_tokens(&mut damaged).unwrap().len(), 2, "the seed's tokens: {damaged:?}");
     let nodes = server.store.list_nodes(&mut damaged).unwrap();

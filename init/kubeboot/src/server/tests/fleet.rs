@@ -140,7 +140,7 @@ impl Cluster {
 fn start_enrolment(root: &SystemRoot, this_node: &ThisNode) -> SocketAddr {
     let api = Arc::new(RenewableApiClient::new(create_admin_client(root)));
     let enrolment = Arc::new(open_enrolment(EnrolmentServer::new(root, this_node, api, None).unwrap()));
-    enrolment.prepare_objects().unwrap();
+    assert_eq!(enrolment.prepare_objects(), Ok(None));
     serve_on_loopback(&enrolment)
 }
 

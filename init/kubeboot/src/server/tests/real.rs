@@ -226,7 +226,7 @@ fn check_bootstrap_objects_are_created_once(
     store: &EnrolmentStore,
 ) {
     for enrolment in enrolments {
-        enrolment.prepare_objects().unwrap();
+        assert_eq!(enrolment.prepare_objects(), Ok(None));
     }
     assert!(!root.path(paths::BOOTSTRAP_TOKENS).exists());
     assert_eq!(list_node_names(store), "one");
@@ -236,7 +236,7 @@ fn check_bootstrap_objects_are_created_once(
     assert!(
         store.delete_object(&control_plane.name()).unwrap() && !store.delete_object(&control_plane.name()).unwrap()
     );
-    enrolments[0].prepare_objects().unwrap();
+    assert_eq!(enrolments[0].prepare_objects(), Ok(None));
     assert_eq!(list_tokens(store).len(), 1, "a deleted token does not come back");
 }
 
