@@ -47,6 +47,14 @@ impl ApiError {
         ApiError::Kubeconfig(Box::new(HostError::unexpected(problem)))
     }
 
+    /// For an answer that broke off or can't be read: its request has arrived.
+    pub(super) fn with_sent_write(self, is_sent_write: bool) -> Self {
+        match self {
+            ApiError::Unreachable { server, reason, .. } => ApiError::Unreachable { server, reason, is_sent_write },
+            other => other,
+        }
+    }
+
     /// Returns the failed request behind an error, however many operations wrap it.
     pub fn find_in(error: &HostError) -> Option<&ApiError> {
         match error {

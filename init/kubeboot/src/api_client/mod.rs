@@ -326,7 +326,8 @@ impl ApiClient {
     /// # Errors
     /// As [`ApiClient::post`].
     pub fn post_for_stream(&self, path: &str, timeout: Duration) -> Result<Response, ApiError> {
-        self.expect_success(self.build_request(Method::POST, path).timeout(timeout).body("{}"))
+        let request = self.build_request(Method::POST, path).timeout(timeout).body("{}").build();
+        self.expect_success(request.map_err(|error| self.unreachable_error(error))?)
     }
 
     /// Like [`ApiClient::post`], with another time limit for the whole request.
@@ -408,7 +409,7 @@ impl ApiClient {
             let timeout = request.timeout().map_or(limit, |own| limit.min(*own));
             *request.timeout_mut() = Some(timeout);
         }
-        let is_write = !request.method().is_safe() && !request.url().query().is_some_and(|it| it.contains("dryRun="));
+        let is_write = is_write(&request);
         self.client.execute(request).map_err(|error| {
             self.has_timed_out.fetch_or(error.is_timeout(), Ordering::Relaxed);
             let is_sent_write = is_write && !error.is_connect();
@@ -431,7 +432,13 @@ impl ApiClient {
     }
 
     fn request_json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, ApiError> {
-        let text = self.read_text(self.expect_success(request.header(ACCEPT, JSON))?)?;
+        let request = request.header(ACCEPT, JSON).build().map_err(|error| self.unreachable_error(error))?;
+        let is_write = is_write(&request);
+        self.read_json(self.expect_success(request)?).map_err(|error| error.with_sent_write(is_write))
+    }
+
+    fn read_json<T: DeserializeOwned>(&self, response: Response) -> Result<T, ApiError> {
+        let text = self.read_text(response)?;
         // The parser's message may quote a Secret.
         serde_json::from_str(&text).map_err(|error| {
             let expected = if error.is_data() { "an object of Kubernetes" } else { "JSON" };
@@ -440,16 +447,15 @@ impl ApiClient {
     }
 
     /// Sends a request. Returns the response, with its body unread, if its status means success.
-    fn expect_success(&self, request: RequestBuilder) -> Result<Response, ApiError> {
-        let request = request.build().map_err(|error| self.unreachable_error(error))?;
-        let name = format!("{} {}", request.method(), request.url().path());
+    fn expect_success(&self, request: Request) -> Result<Response, ApiError> {
+        let (name, is_write) = (format!("{} {}", request.method(), request.url().path()), is_write(&request));
         let response = self.execute_request(request).inspect_err(|error| debug!("{name}: {error}"))?;
         let status = response.status().as_u16();
         debug!(server = self.server, status, "{name}");
         if response.status().is_success() {
             return Ok(response);
         }
-        let text = self.read_text(response)?;
+        let text = self.read_text(response).map_err(|error| error.with_sent_write(is_write && status >= 500))?;
         let Status { message, details, .. } = serde_json::from_str(&text).unwrap_or_default();
         // Only the cause of a denied eviction names its disruption budget.
         let budget = details.causes.into_iter().find(|cause| cause.reason == "DisruptionBudget");
@@ -457,6 +463,10 @@ impl ApiClient {
         let message = message.as_deref().unwrap_or(text.trim()).chars().take(500).collect();
         Err(ApiError::ErrorResponse { request: name, status, message })
     }
+}
+
+fn is_write(request: &Request) -> bool {
+    !request.method().is_safe() && !request.url().query().is_some_and(|query| query.contains("dryRun="))
 }
 
 /// Returns a URL with the name that TLS must verify, and the address to connect to.

@@ -62,6 +62,10 @@ fn only_a_write_that_was_sent_and_not_refused_may_take_effect() {
     let (address, server) = start_server(&authority, vec![(0, json!({}))]);
     assert!(write(&create_client(&authority, &address)));
     server.join().unwrap();
+    // With this status, the client gets no body.
+    let (address, server) = start_server(&authority, vec![(204, json!({}))]);
+    assert!(write(&create_client(&authority, &address)));
+    server.join().unwrap();
 }
 
 #[test]

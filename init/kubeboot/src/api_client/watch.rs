@@ -73,7 +73,8 @@ impl ApiClient {
         let seconds = MIN_WATCH_SECONDS + u64::from(u8::from_be_bytes(random::generate_bytes()));
         let query = format!("{path}?watch=true&resourceVersion={version}&timeoutSeconds={seconds}&{selector}");
         let request = self.build_request(Method::GET, &query).header(ACCEPT, METADATA_ONLY);
-        let response = self.expect_success(request.timeout(Duration::from_secs(seconds) + REQUEST_TIMEOUT))?;
+        let request = request.timeout(Duration::from_secs(seconds) + REQUEST_TIMEOUT).build();
+        let response = self.expect_success(request.map_err(|error| self.unreachable_error(error))?)?;
         let (mut events, mut flow) = (BufReader::new(response), on_change());
         while flow.is_continue() {
             let mut line = Vec::new();
