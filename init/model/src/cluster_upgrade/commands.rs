@@ -74,6 +74,7 @@ impl CommandRefusal {
             Self::Finished(_) => {
                 "upgrade to a repaired release, or see \"After the finish\" in docs/cluster-upgrade.md"
             }
+            Self::NotReadyToFinish(_) => "see: kubeboot upgrade status, and kubeboot status --cluster",
             Self::RevokedKey(_) => "leave that key out.",
             Self::TooManyKeys => "revoke one first, by a release that is built with --revoke-key.",
             Self::CatchingUp { node, .. } => {

@@ -54,7 +54,10 @@ pub enum WaitReason {
     Paused,
     #[error("no maintenance window is open")]
     WindowClosed,
-    #[error("the control plane {0} is not Ready. Fix: start it, or if it is lost: kubeboot node remove {0}")]
+    #[error(
+        "the control plane {0} is not Ready (kubeboot status --cluster says why). Fix: start it, or if it is lost: \
+         kubeboot node remove {0}"
+    )]
     ControlPlaneAway(String),
     #[error("the control plane {0} is starting, upgrading or rolling back")]
     ControlPlaneBusy(String),
@@ -96,6 +99,15 @@ pub enum WaitReason {
 }
 
 impl Rollout {
+    /// Whether a control plane that is left out could not catch up later, because the others change the data's format.
+    pub fn needs_every_control_plane(&self) -> bool {
+        match self.phase {
+            RolloutPhase::Emulating => true,
+            RolloutPhase::Upgrading => self.previous_minor.is_some() && self.idle_since.is_none(),
+            RolloutPhase::RollingBack => false,
+        }
+    }
+
     /// Returns a node's next step, whether or not it can take it now.
     pub(super) fn find_step(&self, report: &NodeReport) -> Option<NodeStep> {
         if self.phase == RolloutPhase::RollingBack {

@@ -165,6 +165,19 @@ impl ClusterNode {
     }
 }
 
+/// Makes each of these machines a control plane among `nodes`. One whose Node was deleted is not Ready, and one that
+/// has registered again lacks its label at first. The API servers of both may run all the same.
+pub fn add_control_planes(nodes: &mut Vec<ClusterNode>, names: Vec<String>) {
+    for name in names {
+        match nodes.iter_mut().find(|node| node.name == name) {
+            Some(node) => node.is_control_plane = true,
+            None => {
+                nodes.push(ClusterNode { name, is_control_plane: true, ..ClusterNode::from_node(&Node::default()) })
+            }
+        }
+    }
+}
+
 /// Returns whether another control plane has an older release. Only the oldest release applies its add-ons and
 /// policies, or they would flap while releases are mixed.
 pub fn has_older_control_plane(nodes: &[ClusterNode], own_name: &str, own: (ReleaseVersion, Digest)) -> bool {

@@ -183,6 +183,38 @@ fn control_planes_go_first_and_then_one_worker() {
 }
 
 #[test]
+fn finish_waits_for_a_control_plane_whose_node_was_deleted() {
+    let mut cluster = Cluster::new(PREVIOUS_MINOR);
+    let needs_all = |cluster: &Cluster| cluster.object.state.rollout.as_ref().unwrap().needs_every_control_plane();
+    cluster.start(false);
+    cluster.run(20);
+    assert!(needs_all(&cluster));
+    let whole = cluster.nodes.clone();
+    cluster.nodes[1].report = None;
+    cluster.nodes[1].is_control_plane = false;
+    report::add_control_planes(&mut cluster.nodes, vec!["cp0".into(), "cp1".into()]);
+    assert_eq!(cluster.command(UpgradeCommand::Finish), Err(CommandRefusal::NotReadyToFinish("cp1".into())));
+
+    cluster.nodes = whole;
+    cluster.command(UpgradeCommand::Finish).unwrap();
+    assert_eq!(cluster.run(1), "cp0");
+    cluster.command(UpgradeCommand::Pause).unwrap();
+    assert_eq!(cluster.advance(), "");
+    cluster.command(UpgradeCommand::Resume).unwrap();
+    let deleted = cluster.nodes.remove(0);
+    assert!(needs_all(&cluster));
+    report::add_control_planes(&mut cluster.nodes, vec!["cp0".into()]);
+    assert_eq!(cluster.advance(), "");
+    assert!(cluster.show().contains("the control plane cp0 is not Ready"));
+    // All control planes that have a Node still emulate, but the missing one may have written in the new format.
+    assert_eq!(cluster.command(UpgradeCommand::RollBack), Err(CommandRefusal::Finished("cp0".into())));
+
+    cluster.nodes[6] = deleted;
+    assert_eq!(cluster.run(20), "cp1 cp2 cp0 cp1 cp2 a3 a4+a5 a6");
+    assert!(!needs_all(&cluster));
+}
+
+#[test]
 fn minor_upgrade_goes_there_and_back_and_there() {
     let mut cluster = Cluster::new(PREVIOUS_MINOR);
     let plan = cluster.start(false).render();

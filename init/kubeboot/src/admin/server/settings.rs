@@ -72,7 +72,8 @@ pub(super) fn handle_action(
                 Ok(json!({"text": config_map.data.remove(settings::TEXT_KEY).unwrap_or_default()}))
             }
             SettingsAction::Status => {
-                Ok(cluster.build_view(&cluster.read_current_object()?, &store::list_nodes(&api, "")?))
+                let object = cluster.read_current_object()?;
+                Ok(cluster.build_view(&object, &store::complete_nodes(&api, &object, store::list_nodes(&api, "")?)?))
             }
             SettingsAction::Diff { .. } => {
                 let state = store::read_object(&api)?.state;

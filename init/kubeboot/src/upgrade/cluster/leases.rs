@@ -76,7 +76,7 @@ impl LeaseController {
             self.rollout = rollout;
             self.listed_count += self.nodes.len();
         }
-        Ok(self.nodes.values().cloned().collect())
+        store::complete_nodes(api, object, self.nodes.values().cloned().collect())
     }
 
     /// Reads the control planes, the holders, and the nodes that would get a lease. Returns false if there would be no

@@ -6,10 +6,12 @@ use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use model::api_objects::NODES_PATH;
-use model::cluster_upgrade::object;
+use model::cluster_records::objects::{KIND_LABEL, NODE_KIND, NodeObject, ROLE_LABEL, format_role};
 use model::cluster_upgrade::object::UpgradeObject;
-use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION};
+use model::cluster_upgrade::report::{ClusterNode, NodeReport, REPORT_ANNOTATION, add_control_planes};
+use model::cluster_upgrade::{Rollout, object};
 use model::settings::addons::NODE_LABEL;
+use model::token::NodeRole;
 use model::upgrade::{UpgradeOptions, scheduled_pod};
 use serde_json::json;
 
@@ -24,7 +26,7 @@ pub fn update_object<T, E>(
     api: &ApiClient,
     change: impl Fn(&mut UpgradeObject, &[ClusterNode]) -> Result<T, E>,
 ) -> Result<Result<T, E>, HostError> {
-    update_object_with(api, |_| list_nodes(api, ""), change)
+    update_object_with(api, |object| complete_nodes(api, object, list_nodes(api, "")?), change)
 }
 
 /// Does the same with the nodes that `read_nodes` returns after the object was read.
@@ -52,6 +54,26 @@ pub fn update_object_with<T, E>(
 /// Lists the nodes that have this label, or all.
 pub fn list_nodes(api: &ApiClient, label: &str) -> Result<Vec<ClusterNode>, HostError> {
     api.collect_items(&format!("{NODES_PATH}?labelSelector={label}"), |node| Some(ClusterNode::from_node(&node)))
+}
+
+/// Adds the control planes that only their records show, if the rollout must wait for them.
+pub fn complete_nodes(
+    api: &ApiClient,
+    object: &UpgradeObject,
+    mut nodes: Vec<ClusterNode>,
+) -> Result<Vec<ClusterNode>, HostError> {
+    if object.state.rollout.as_ref().is_some_and(Rollout::needs_every_control_plane) {
+        let role = format_role(NodeRole::ControlPlane);
+        let path = format!("{CONFIG_MAPS_PATH}?labelSelector={KIND_LABEL}%3D{NODE_KIND},{ROLE_LABEL}%3D{role}");
+        let objects = match api.list(&path) {
+            // A worker may not read records. It only shows the rollout, and can't change it.
+            Err(error) if error.status() == Some(403) => Vec::new(),
+            result => result.context("can't list the records of the control planes")?,
+        };
+        let records = objects.iter().filter_map(|object| NodeObject::from_json(object).ok());
+        add_control_planes(&mut nodes, records.filter(|it| it.enrolled).map(|it| it.record.name).collect());
+    }
+    Ok(nodes)
 }
 
 /// Reads the nodes with these names, as far as they exist.

@@ -41,7 +41,7 @@ fn await_causes(cluster: &TestCluster, expected: &[Cause]) -> String {
     })
 }
 
-fn open_records(cluster: &TestCluster) -> EnrolmentStore {
+pub(super) fn open_records(cluster: &TestCluster) -> EnrolmentStore {
     EnrolmentStore::new(Arc::new(RenewableApiClient::new(cluster.api.clone())))
 }
 
@@ -51,7 +51,7 @@ fn build_record(name: &str) -> NodeRecord {
 }
 
 /// Gives each node a record and a report of its checks, as real ones have.
-fn admit_nodes(cluster: &TestCluster) {
+pub(super) fn admit_nodes(cluster: &TestCluster) {
     for name in cluster.nodes.keys() {
         open_records(cluster).record_node(&build_record(name), 0).unwrap();
         cluster.api.patch_node(name, &NodeChecks::new(String::new(), []).build_patch()).unwrap();

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
 use model::cluster_upgrade::controller::advance_rollout;
-use model::cluster_upgrade::object;
 use model::cluster_upgrade::view::ClusterUpgradeView;
+use model::cluster_upgrade::{RolloutPhase, object};
 use model::release::{ReleaseManifest, sample};
 use model::slots::SlotEvent;
 use serde_json::json;
@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::agent::cluster_upgrade::tests::real::cluster::{
     Metrics, TestCluster, TestNode, map_in_parallel, send_command,
 };
+use crate::agent::cluster_upgrade::tests::real::cluster_status::{admit_nodes, open_records};
 use crate::release::sample::build_release;
 use crate::release::staging;
 use crate::sys::clock;
@@ -175,6 +176,27 @@ fn no_nodes_are_listed_while_the_only_holder_works() {
     assert_eq!(cluster.read_metrics().count_since(&before, "apiserver_request_total", &lists), 0.0);
     cluster.end_trials(&name_workers(0..1), PASS);
     assert_eq!(cluster.advance(), ["worker-001"]);
+}
+
+#[test]
+#[ignore = "needs etcd and kube-apiserver"]
+fn minor_upgrade_waits_for_the_record_of_a_control_plane_without_a_node() {
+    let mut cluster = TestCluster::start(2, 1);
+    admit_nodes(&cluster);
+    cluster.start_rollout(build_release(2));
+    upgrade_next(&mut cluster, &["cp-0".to_owned()]);
+    upgrade_next(&mut cluster, &["cp-1".to_owned()]);
+    // The sample releases have one minor version.
+    let mut object = cluster.read_object();
+    object.state.leases.clear();
+    object.state.rollout.as_mut().unwrap().phase = RolloutPhase::Emulating;
+    cluster.api.put(object::PATH, &object.to_config_map()).unwrap();
+    assert!(cluster.api.delete("/api/v1/nodes/cp-1").unwrap());
+    assert_eq!(cluster.send_command(UpgradeCommand::Finish), Err(CommandRefusal::NotReadyToFinish("cp-1".into())));
+    let worker = cluster.nodes["worker-000"].agent.api.api();
+    assert_eq!(store::complete_nodes(&worker, &object, Vec::new()).unwrap(), []);
+    assert!(open_records(&cluster).delete_node("cp-1").unwrap());
+    assert_eq!(cluster.send_command(UpgradeCommand::Finish), Ok(()));
 }
 
 #[test]
