@@ -114,11 +114,14 @@ pub fn plan_removal(facts: &RemovalFacts, drain: bool) -> Result<Vec<RemovalStep
         return reject(UNKNOWN_NODE_REASON.to_owned(), fix);
     }
     if let Err(reason) = &facts.remaining_quorum {
-        let fix = vec![
-            "first restore or remove the control planes that do not answer: kubeboot status".to_owned(),
-            "or join another control plane before you remove this one.".to_owned(),
-        ];
-        return reject(format!("etcd would lose its quorum: {reason}"), fix);
+        let fix = match reason {
+            QuorumError::OnlyVoter => "join another control plane before you remove this one.",
+            // etcd takes no new member either while so few answer.
+            QuorumError::TooFewAnswers { .. } => {
+                "first bring back or remove the control planes that do not answer: kubeboot status --cluster"
+            }
+        };
+        return reject(format!("etcd would lose its quorum: {reason}"), vec![fix.to_owned()]);
     }
     if facts.is_this_machine {
         let reason = "a node can't remove itself".to_owned();

@@ -72,6 +72,14 @@ fn interrupted_removal_continues() {
 }
 
 #[test]
+fn no_join_is_advised_while_a_voter_is_silent() {
+    let error = QuorumError::TooFewAnswers { voters: 2, quorum: 2, silent: vec!["one".into()] };
+    let facts = RemovalFacts { etcd_member: Some(7), remaining_quorum: Err(error), ..worker_facts() };
+    let fix = plan_removal(&facts, true).unwrap_err().fix.concat();
+    assert!(fix.ends_with("kubeboot status --cluster") && !fix.contains("join"), "{fix}");
+}
+
+#[test]
 fn rejected_removals_name_reason_and_fix() {
     let rejected = [
         RemovalFacts { node_ready: None, record: None, ..worker_facts() },
