@@ -339,3 +339,11 @@ fn ready_worker_without_an_armed_watchdog_is_a_warning_only_with_automatic_fenci
         assert!(warnings.iter().all(|warning| warning.observed.ends_with("1 (a-worker)")), "{warnings:?}");
     }
 }
+
+#[test]
+fn control_planes_that_a_restore_has_left_out_fail_although_their_nodes_are_ready() {
+    let etcd = Some(EtcdReport::sample(&[Healthy]));
+    let status = ClusterObservation { etcd, ..observe_healthy_cluster() }.judge(0);
+    assert_eq!(list_causes(&status), [Cause::Machine; 2]);
+    assert_says(&status, &["cp-2 is a control plane, but no member of etcd", "--node 192.0.2.3 status"]);
+}

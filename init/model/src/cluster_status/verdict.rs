@@ -113,7 +113,8 @@ impl ClusterObservation {
             let owes_checks = !node.is_older && recorded.contains(row.name.as_str());
             findings.extend(judge_checks(row, node.checks.as_deref(), owes_checks));
         }
-        findings.extend(rows.values().filter(|row| !named.contains(&row.name)).filter_map(judge_machine));
+        let others = rows.values().filter(|row| !named.contains(&row.name));
+        findings.extend(others.filter_map(|row| judge_machine(row, self.lacks_member(row))));
         findings
             .extend(self.nodes.iter().flatten().filter(|node| node.is_fenced).map(|node| judge_fence(&node.row.name)));
         self.judge_clocks(&mut findings);
@@ -133,6 +134,14 @@ impl ClusterObservation {
         let mut nodes: Vec<MachineRow> = rows.into_values().collect();
         nodes.sort_by_key(|row| !row.is_control_plane);
         ClusterStatus { nodes, findings, warnings }
+    }
+
+    /// Whether etcd works without this control plane. After a restore, its Node is as Ready as in the snapshot at first.
+    fn lacks_member(&self, row: &MachineRow) -> bool {
+        row.is_control_plane
+            && row.etcd.is_none()
+            && self.etcd.as_ref().is_some_and(|etcd| etcd.describe_outage().is_none())
+            && self.records.iter().any(|record| record.name == row.name && record.role == NodeRole::ControlPlane)
     }
 
     /// A machine whose clock breaks certificates looks lost, but neither its removal nor a recovery of etcd is needed.
@@ -306,11 +315,12 @@ fn advise_on_machine(name: &str, address: Option<IpAddr>) -> String {
     )
 }
 
-fn judge_machine(row: &MachineRow) -> Option<ClusterFinding> {
+fn judge_machine(row: &MachineRow, lacks_member: bool) -> Option<ClusterFinding> {
     let problem = match row.state {
         NodeState::NotReady => "is not Ready",
         NodeState::NoNode => "has no Node, but still belongs to the cluster",
         NodeState::Ready if row.agent_answers == Some(false) => "does not answer in the mesh, on port 7440",
+        NodeState::Ready if lacks_member => "is a control plane, but no member of etcd",
         NodeState::Ready | NodeState::Unknown => return None,
     };
     let fix = advise_on_machine(&row.name, row.address);
