@@ -176,6 +176,14 @@ pub fn check_other_control_planes(root: &SystemRoot, this_node: &ThisNode) -> Re
     Ok(())
 }
 
+/// Whether this machine's member of etcd is down, and no other one.
+pub fn is_only_own_member_down(root: &SystemRoot, node: &NodeIdentity, timeout: Duration) -> bool {
+    match read_members(root, node, timeout) {
+        Ok(report) => report.lacks_only(&node.name),
+        Err(_) => list_other_client_urls(root, node.address).is_empty(),
+    }
+}
+
 /// Lets another member lead, if this machine's does and all are healthy. An upgrade keeps processor and disk busy long
 /// before it stops etcd. A busy leader delays every write of the cluster, and an election loses some for 7 s.
 pub fn hand_over_leadership(root: &SystemRoot, this_node: &ThisNode) {

@@ -99,6 +99,18 @@ impl EtcdReport {
         voters >= 3 && working.len() == voters / 2 + 1 && working.iter().any(|member| member.name == name)
     }
 
+    /// Whether this is the only voter that is down, so that its machine takes no vote with it. The other one of two
+    /// voters runs without a leader then.
+    pub fn lacks_only(&self, name: &str) -> bool {
+        let voters = self.members.iter().filter(|member| member.voter);
+        let (own, others): (Vec<_>, Vec<_>) = voters.partition(|member| member.name == name);
+        match (own.first().map(|member| member.health), &others[..]) {
+            (None | Some(MemberHealth::Healthy), _) => false,
+            (Some(MemberHealth::Unreachable), [other]) => other.health != MemberHealth::Unreachable,
+            (Some(_), _) => others.iter().all(|member| member.health == MemberHealth::Healthy),
+        }
+    }
+
     /// Lists the voters that do not contribute to a quorum.
     pub fn list_lost_members(&self) -> impl Iterator<Item = &MemberReport> {
         self.members.iter().filter(|member| member.voter && member.health != MemberHealth::Healthy)
@@ -173,6 +185,15 @@ mod tests {
         assert!(is_needed(&[Healthy, Healthy, Unreachable]));
         assert!(!is_needed(&[NotServing, Healthy, Healthy]) && !is_needed(&[NoLeader, Unreachable, Unreachable]));
         assert!(!is_needed(&[Healthy; 3]) && !is_needed(&[Healthy; 2]) && !is_needed(&[Healthy]));
+    }
+
+    #[test]
+    fn only_the_one_voter_that_is_down_takes_no_vote_with_it() {
+        let may_stop = |health: &[MemberHealth]| EtcdReport::sample(health).lacks_only("cp-1");
+        assert!(may_stop(&[Unreachable, Healthy, Healthy]) && may_stop(&[NotServing, Healthy, Healthy]));
+        assert!(may_stop(&[Unreachable, NoLeader]) && may_stop(&[NotServing]));
+        assert!(!may_stop(&[Healthy, Unreachable, Healthy]) && !may_stop(&[Unreachable, Unreachable, NoLeader]));
+        assert!(!may_stop(&[NoLeader, Unreachable]) && !may_stop(&[Healthy; 3]) && !may_stop(&[]));
     }
 
     #[test]

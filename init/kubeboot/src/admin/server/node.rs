@@ -24,6 +24,7 @@ use crate::upgrade::supervisor_channel::read_release_status;
 
 /// An API server that is only slow must not cost the pods their drain.
 const READYZ_TIMEOUT: Duration = Duration::from_secs(15);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn maintain_node(
     root: &SystemRoot,
@@ -122,8 +123,12 @@ fn is_api_ready(root: &SystemRoot, this_node: &ThisNode) -> bool {
 
 /// The holder of the upgrade lease may stop its etcd at any moment, although that still answers.
 fn check_control_plane_may_stop(root: &SystemRoot, this_node: &ThisNode) -> Result<(), MaintenanceError> {
-    etcd::check_other_control_planes(root, this_node)
-        .map_err(|error| refuse(error, "repair that control plane first, or add --force."))?;
+    // A reboot is the printed fix for a member that is down.
+    if let Err(error) = etcd::check_other_control_planes(root, this_node)
+        && !etcd::is_only_own_member_down(root, &this_node.node, MEMBER_TIMEOUT)
+    {
+        return Err(refuse(error, "repair that control plane first, or add --force."));
+    }
     store::find_lease_holder(root, this_node).map_or(Ok(()), |holder| {
         let fix = "wait for that node after kubeboot upgrade pause, or add --force.";
         Err(refuse(format!("{holder} holds the cluster's upgrade lease"), fix))
