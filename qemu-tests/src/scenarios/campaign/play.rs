@@ -98,7 +98,7 @@ fn play_story(cluster: &Cluster, story: &Story, workloads: &mut Workloads) -> Re
         if panic_count == 0 { Ok(()) } else { Err(anyhow!("an event has panicked")) }
     })?;
     cluster.timeline.note("the events are over");
-    let healed = healing::heal(cluster);
+    let healed = healing::heal(cluster).and_then(|()| await_trials(cluster));
     clients.check(cluster, healed.is_ok())?;
     healed?;
     workloads.check(cluster)?;
@@ -106,6 +106,14 @@ fn play_story(cluster: &Cluster, story: &Story, workloads: &mut Workloads) -> Re
     cluster.tidy_settings();
     cluster.timeline.note(format!("story {number} is checked"));
     Ok(())
+}
+
+/// A machine's own trial may have waited for the healing, and its verdict belongs to this story.
+fn await_trials(cluster: &Cluster) -> Result<()> {
+    let mut busy = cluster.list_running();
+    busy.retain(|node| cluster.fetch_releases(node).is_ok_and(|status| status.table.find_upgrade().is_some()));
+    busy.iter().for_each(|node| cluster.follow_swap(node));
+    if busy.is_empty() { Ok(()) } else { healing::heal(cluster) }
 }
 
 fn play_step(cluster: &Cluster, step: &Step) {
