@@ -6,7 +6,7 @@ use model::token::NodeRole;
 use super::{Cluster, Event, Step};
 use crate::scenarios::campaign::admin::{TRIES, WORK_TIMEOUT, insist};
 use crate::scenarios::campaign::commands::{Answer, QUERY_TIMEOUT};
-use crate::scenarios::campaign::node::Node;
+use crate::scenarios::campaign::node::{Node, Power};
 use crate::scenarios::campaign::play::ROLES;
 
 pub(super) const EVENT: Event =
@@ -28,8 +28,11 @@ pub(in crate::scenarios::campaign) fn remove_node(cluster: &Cluster, node: &Node
     let verb = if variant == "retire" && !cluster.is_released() { "retire" } else { "remove" };
     let (mut drains, mut gives_up_volumes, mut may_have_begun, mut turn) =
         (variant != "without-drain", false, false, 0);
-    // A removal that is half done must be repeated, so the admin tries for longer.
-    let answer = insist(2 * TRIES, || {
+    // A removal that is half done must be repeated, so the admin tries for longer. But beside a lost control plane,
+    // etcd can spare no other one until the healing.
+    let is_blocked = node.is_control_plane()
+        && cluster.list_nodes().iter().any(|other| other.is_control_plane() && other.power() == Power::Lost);
+    let answer = insist(if is_blocked { TRIES } else { 2 * TRIES }, || {
         let others = cluster.list_running().into_iter().filter(|it| it.is_control_plane() && it.name != node.name);
         let asked = others.cycle().nth(turn).context("no other control plane is switched on")?;
         turn += 1;

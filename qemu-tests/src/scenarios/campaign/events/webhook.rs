@@ -35,8 +35,10 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
     let build_removal = |description: String| {
         let object = format!("validatingwebhookconfiguration/{name}");
         build_fault(description, None, move |cluster| {
+            // Without a quorum the request hangs, and delays the fix that brings the quorum back.
+            let deletion = ["delete", &object, "--ignore-not-found", "--request-timeout=8s"];
             // A webhook for Leases may have taken the address of the API away.
-            cluster.request_at_any_address(|kubectl| kubectl.run(&["delete", &object, "--ignore-not-found"]).map(drop))
+            cluster.request_at_any_address(|kubectl| kubectl.run(&deletion).map(drop))
         })
     };
     let played = play_fault(cluster, step, build_removal(description), begun);

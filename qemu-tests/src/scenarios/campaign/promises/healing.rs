@@ -24,6 +24,7 @@ use reading::mentions;
 
 use super::probe::{probe_nodes, probe_tokens};
 use crate::scenarios::campaign::cluster::Cluster;
+use crate::scenarios::campaign::commands::Answer;
 use crate::scenarios::campaign::ledger::WholeCluster;
 use crate::scenarios::campaign::lock;
 use crate::scenarios::campaign::node::{Node, Power};
@@ -289,12 +290,15 @@ impl Healing {
 fn is_being_removed(cluster: &Cluster, node: &Node) -> bool {
     let ledger = lock(&cluster.ledger);
     let lines = || ledger.list_new_commands().iter().map(|(line, _)| line);
-    let removes = |line: &String| {
-        let halves = line.split_once(" node remove ").or_else(|| line.split_once(" node retire "));
-        halves.is_some_and(|(_, rest)| mentions(rest, &node.name))
-    };
+    let has_begun = ledger.list_new_commands().iter().any(|(line, answer)| begins_removal(line, answer, &node.name));
     // A machine that was reset is meant to join again.
-    lines().any(removes) && !lines().any(|line| line.starts_with(&format!("kubeboot --node {} reset", node.name)))
+    has_begun && !lines().any(|line| line.starts_with(&format!("kubeboot --node {} reset", node.name)))
+}
+
+/// A retirement has several requests, so its refusal may not speak for all of them.
+fn begins_removal(line: &str, answer: &Answer, name: &str) -> bool {
+    let removal = line.split_once(" node remove ").filter(|_| !answer.is_without_effect());
+    removal.or_else(|| line.split_once(" node retire ")).is_some_and(|(_, rest)| mentions(rest, name))
 }
 
 /// Describes the faults that the events have left.

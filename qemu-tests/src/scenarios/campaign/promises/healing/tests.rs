@@ -190,3 +190,12 @@ fn names_and_addresses_make_no_fix_distinct() {
     let fix = "let UDP 8472 pass to worker-12: kubeboot --node 10.77.0.14 node remove cp-1";
     assert_eq!(normalize_fix(fix), "let UDP 8472 pass to NAME: kubeboot --node ADDRESS node remove NAME");
 }
+
+#[test]
+fn refused_removal_has_not_begun() {
+    let has_begun = |code| {
+        let answer = super::Answer { code, stdout: String::new(), stderr: String::new() };
+        super::begins_removal("kubeboot --node cp-2 node remove cp-1", &answer, "cp-1")
+    };
+    assert_eq!([Some(7), Some(1), None].map(has_begun), [false, true, true]);
+}
