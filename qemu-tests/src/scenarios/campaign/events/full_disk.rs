@@ -26,6 +26,8 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
 }
 
 fn fill_by_file(cluster: &Cluster, step: &Step, node: Arc<Node>) -> Result<()> {
+    // The filling ignores errors, so a read-only disk would count as filled.
+    node.run_script("mountpoint -q /var; touch /var")?;
     let begun = node.run_script(&format!("mountpoint -q /var; {FILL_DISK}")).map(drop);
     // Without the flush, a power cut would bring the files back.
     let removal = format!("mountpoint -q /var; {FREE_DISK}; sync -f /var");
