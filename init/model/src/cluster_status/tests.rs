@@ -145,7 +145,7 @@ fn fix_of_a_check_reaches_its_node_also_after_a_long_text() {
 #[test]
 fn report_that_may_be_old_asks_for_no_reboot() {
     let mut results = [crate::health::HealthCheckResult::new(CheckId::Kubelet, Err("timed out"))];
-    crate::health::causes::add_fixes(&mut results, "a-worker", false);
+    crate::health::causes::add_fixes(&mut results, "a-worker", false, false);
     assert!(results[0].observed.contains("node reboot"));
     let status = judge_worker(Some("0.2.0"), &build_checks("now", &[("kubelet", results[0].observed.as_str())]));
     let fix = &status.findings[0].fix;

@@ -37,10 +37,11 @@ pub fn assign_causes<'a>(results: impl IntoIterator<Item = &'a mut HealthCheckRe
 }
 
 /// Says where to look next for the programs that fail by themselves on the node `name`, and what may mend them.
-/// Boots and trials store the bare observations.
-pub fn add_fixes(results: &mut [HealthCheckResult], name: &str, is_control_plane: bool) {
-    let advise = |program: &str, flag: &str| {
-        format!("see why: kubeboot logs {program}. If it lasts: kubeboot node reboot {name}{flag}")
+/// Boots and trials store the bare observations. During a release's trial, a reboot would be refused.
+pub fn add_fixes(results: &mut [HealthCheckResult], name: &str, is_control_plane: bool, is_on_trial: bool) {
+    let advise = |program: &str, flag: &str| match is_on_trial {
+        true => format!("wait for the trial of its release, which restarts programs. See: kubeboot logs {program}"),
+        false => format!("see why: kubeboot logs {program}. If it lasts: kubeboot node reboot {name}{flag}"),
     };
     // A node drains itself, for which it needs its API server and its kubelet.
     let without_drain = " --without-drain";
@@ -122,7 +123,7 @@ mod tests {
     fn worker_without_an_api_server_points_to_the_recovery() {
         let mut results = [CheckId::Api, CheckId::Kubelet].map(|check| HealthCheckResult::new(check, Err("timed out")));
         assign_causes(&mut results);
-        add_fixes(&mut results, "w-1", false);
+        add_fixes(&mut results, "w-1", false, false);
         assert!(results[0].observed.contains("etcd recover"), "{results:?}");
         assert_eq!(results[1].observed, "timed out");
     }
@@ -130,9 +131,16 @@ mod tests {
     #[test]
     fn failing_program_has_a_remedy_that_does_not_need_it() {
         let mut results = [CheckId::Kubelet, CheckId::Flannel].map(|check| HealthCheckResult::new(check, Err("down")));
-        add_fixes(&mut results, "w-1", false);
+        add_fixes(&mut results, "w-1", false, false);
         assert!(results[0].observed.ends_with("kubeboot node reboot w-1 --without-drain"), "{results:?}");
         assert!(results[1].observed.ends_with("kubeboot node reboot w-1"), "{results:?}");
+    }
+
+    #[test]
+    fn no_reboot_is_advised_during_a_trial() {
+        let mut results = [HealthCheckResult::new(CheckId::Api, Err("down"))];
+        add_fixes(&mut results, "cp-1", true, true);
+        assert!(results[0].observed.contains("Fix: wait") && !results[0].observed.contains("reboot"), "{results:?}");
     }
 
     #[test]

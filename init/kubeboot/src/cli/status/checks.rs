@@ -14,6 +14,7 @@ use model::health::control_planes::ControlPlane;
 use model::health::{self, HealthCheckResult, causes, network_policies, var};
 use model::kubernetes::addons::policies;
 use model::settings::NetworkBackend;
+use model::slots::{SlotState, Slots};
 
 use crate::api_client::ApiClient;
 use crate::cli::status::{Status, upkeep};
@@ -63,7 +64,9 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
     status.upkeep.extend(wrong_clock.map(|text| HealthCheckResult::new(CheckId::Clock, Err(text))));
     let upkeep = status.upkeep.iter_mut().filter(|result| may_be_cause || result.check != CheckId::Clock);
     causes::assign_causes(status.checks.iter_mut().chain(upkeep));
-    causes::add_fixes(&mut status.checks, &this_node.node.name, this_node.is_control_plane());
+    let upgrade = status.slots.as_ref().and_then(Slots::find_upgrade);
+    let is_on_trial = upgrade.is_some_and(|(_, content)| content.state == SlotState::Trial);
+    causes::add_fixes(&mut status.checks, &this_node.node.name, this_node.is_control_plane(), is_on_trial);
 }
 
 /// `control_planes` are none if no API server is ready, which a wrong clock may explain.

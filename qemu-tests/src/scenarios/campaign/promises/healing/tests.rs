@@ -134,7 +134,7 @@ fn stopped_upgrade_is_rolled_back_because_its_cause_is_unknown() {
 #[test]
 fn program_that_keeps_failing_gets_a_reboot() {
     let mut results = [HealthCheckResult::new(CheckId::Kubelet, Err("down"))];
-    causes::add_fixes(&mut results, "cp-2", true);
+    causes::add_fixes(&mut results, "cp-2", true, false);
     let lead = read_lead(&results[0].observed);
     assert_eq!(list_actions(&lead, &[On, On], true), ["kubeboot node reboot cp-2 --without-drain"]);
     assert!(list_actions(&lead, &[On, On], false).is_empty());
