@@ -51,7 +51,7 @@ func TestContainerdKnowsAnAddressBetterThanTheAPIServer(t *testing.T) {
 	byAddress := func(object any) ([]string, error) { return []string{object.(*corev1.Pod).Status.PodIP}, nil }
 	pods := cache.NewIndexer(cache.MetaNamespaceKeyFunc, cache.Indexers{"address": byAddress})
 	stale := &corev1.Pod{ObjectMeta: metav1.ObjectMeta{Namespace: "a", Name: "stale"}, Status: corev1.PodStatus{PodIP: "10.244.0.5"}}
-	sandboxes := newSandboxes(func(string, []netip.Addr) error { return nil })
+	sandboxes := newSandboxes("n", func(string, []netip.Addr) error { return nil })
 	sandbox := &nri.PodSandbox{Id: "1", Namespace: "a", Name: "new", Ips: []string{"10.244.0.5"}, Pid: 7}
 	ended := &nri.PodSandbox{Id: "2", Namespace: "a", Name: "stale", Ips: sandbox.Ips}
 	_, err := sandboxes.Synchronize(t.Context(), []*nri.PodSandbox{sandbox, ended}, nil)

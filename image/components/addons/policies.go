@@ -23,9 +23,11 @@ import (
 const (
 	policiesDaemonSet = "kube-network-policies"
 	// nodeLabel marks the nodes whose release has this program.
-	nodeLabel      = "kubeboot.local/addons"
-	policyQueue    = 98
-	upkeepInterval = 2 * time.Second
+	nodeLabel = "kubeboot.local/addons"
+	// reportAnnotation is a node's report of its release. A release with this program writes it together with nodeLabel.
+	reportAnnotation = "kubeboot.local/upgrade"
+	policyQueue      = 98
+	upkeepInterval   = 2 * time.Second
 )
 
 // runPolicies runs the controller of kube-network-policies. Its rules send the first packet of each connection of a
@@ -34,6 +36,7 @@ const (
 // Beside upstream's own main, it
 //   - leaves the rules in place when it stops, unless it will not come back,
 //   - isolates a pod before its first container starts, also after a boot (policy_rules.go),
+//   - keeps it isolated until it has stopped, also if the API server forgets it earlier (pod_informer.go),
 //   - has the node's firewall drop the packets that it can't judge,
 //   - and watches the cluster's pods only once there is a policy.
 func runPolicies(ctx context.Context) error {
@@ -80,7 +83,7 @@ func enforcePolicies(ctx, forever context.Context, client kubernetes.Interface, 
 		return err
 	}
 
-	sandboxes := newSandboxes(func(namespace string, addresses []netip.Addr) error {
+	sandboxes := newSandboxes(node, func(namespace string, addresses []netip.Addr) error {
 		if found, _ := known.GetIndexer().IndexKeys(cache.NamespaceIndex, namespace); len(found) == 0 {
 			return nil
 		}
@@ -144,10 +147,16 @@ func watchDaemonSet(client kubernetes.Interface) *atomic.Bool {
 	return &isDeleted
 }
 
-// hasLostLabel is true if the node has gone back to a release that could not remove the rules.
+// hasLostLabel is false if the API server does not tell.
 func hasLostLabel(client kubernetes.Interface, name string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	node, err := client.CoreV1().Nodes().Get(ctx, name, metav1.GetOptions{})
-	return err == nil && !metav1.HasLabel(node.ObjectMeta, nodeLabel)
+	return err == nil && runsOlderRelease(node.ObjectMeta)
+}
+
+// runsOlderRelease is true if the node has gone back to a release that could not remove the rules. A Node that was
+// deleted and has just registered again lacks the label too, but also the report.
+func runsOlderRelease(node metav1.ObjectMeta) bool {
+	return !metav1.HasLabel(node, nodeLabel) && metav1.HasAnnotation(node, reportAnnotation)
 }

@@ -48,6 +48,7 @@ pub(in crate::scenarios::upgrade) fn check_policies(env: &mut TestEnvironment) -
         &mut start_cluster(env)?,
         &[
             ("a policy holds from a pod's first instruction", &policies::check_new_pods),
+            ("a policy holds for a pod that was deleted by force", &policies::check_forced_deletion),
             ("the add-ons fit a worker", &check_memory),
             ("a policy holds during an upgrade", &policies::check_upgrade),
             ("a policy and a volume hold during a boot", &policies::check_boot),

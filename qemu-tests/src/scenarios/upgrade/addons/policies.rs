@@ -1,4 +1,4 @@
-//! A NetworkPolicy in the moments that upstream's tests don't look at: a pod's start, an upgrade, and a boot.
+//! A NetworkPolicy in the moments that upstream's tests don't look at: a pod's start and end, an upgrade, and a boot.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -10,6 +10,7 @@ use crate::scenario::check_contains;
 use crate::scenarios::join::FOUNDER;
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
+use crate::wait::{PollOutcome, await_condition};
 
 /// `web` admits only `friend`.
 const WEB_POLICY: &str = "
@@ -63,6 +64,29 @@ pub(super) fn check_new_pods(cluster: &mut UpgradeCluster) -> Result<()> {
     await_text(kubectl, &["logs", "free", "--tail=1"], "answered")?;
     start_client(kubectl, "mute", WORKER, OPEN)?;
     check_isolation(kubectl)
+}
+
+/// The API server forgets such a pod while it still runs, as it does with all pods of a deleted Node.
+pub(super) fn check_forced_deletion(cluster: &mut UpgradeCluster) -> Result<()> {
+    let kubectl = &cluster.kubectl;
+    let read_address = |pod| await_text(kubectl, &["get", "pod", pod, "-o", "jsonpath={.status.podIP}"], ".");
+    start_pod(kubectl, &build_pod("witness", FOUNDER, &format!("{SERVER} -vv")))?;
+    let request = format!("wget -q -T 1 -O /dev/null http://{}", read_address("witness")?.trim());
+    let mut doomed = build_pod("doomed", WORKER, &format!("while :; do {request}/doomed & sleep 0.2; done 2>&-"));
+    doomed["metadata"]["labels"]["app"] = json!("mute");
+    start_pod(kubectl, &doomed)?;
+    // The rules for new pods end after half an hour.
+    let is_selected = format!("nft list table inet kubeboot-policies | grep -qwF {}", read_address("doomed")?.trim());
+    run_script(kubectl, WORKER, &format!("{is_selected}; nft delete table inet kubeboot-new-pods"))?;
+    kubectl.run(&["delete", "pod", "doomed", "--force"])?;
+    run_script(kubectl, WORKER, "! grep -qs '/doome[d]' /proc/[0-9]*/cmdline")?;
+    let ask_as_free = format!("{request}/index.html; echo asked");
+    let log = await_condition("the witness to log a request that no policy forbids", || {
+        let log = kubectl.exec("free", &["sh", "-c", &ask_as_free]).and_then(|_| kubectl.run(&["logs", "witness"]));
+        PollOutcome::from_result(log.and_then(|log| check_contains(&log, &["/index.html"]).map(|()| log)))
+    })?;
+    ensure!(!log.contains("/doomed"), "the deleted pod got through: {log}");
+    kubectl.run(&["delete", "pod", "witness"]).map(drop)
 }
 
 /// Returns the longest time between two answers in a client's log since `skipped` lines.

@@ -56,9 +56,8 @@ impl Circumstances<'_> {
             (switches(self.commands), "the admin has switched the add-on"),
             (has_restored && switches(self.earlier_commands), "a restore may have switched the add-on off"),
             (has_gone(format!("NetworkPolicy/{CONFINED}")), "the policy has gone"),
-            (has_restored && has_gone(format!("Pod/{pod}")), "a restore has undone the pod"),
-            // Its pods are deleted while they run, and the new ones start beside the add-on's.
-            (has_gone(format!("Node/{node}")), "its Node was deleted"),
+            // A kubelet that restarts registers it again, and the add-on's pod is not the first one to start.
+            (has_gone(format!("Node/{node}")) && is_new, "it may have started before the program on its new Node"),
             (has_restarted && is_new, "it may have started while the add-on's program was down"),
         ];
         excuses.into_iter().find_map(|(applies, excuse)| applies.then_some(excuse))
@@ -77,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn admin_and_a_deleted_node_excuse_a_breach() {
+    fn admin_excuses_a_breach_and_a_deleted_node_only_that_of_a_new_pod() {
         let (before, off, restore) = (list_uids("3"), "addon disable policies", "etcd restore a");
         let is_excused = |after: &Uids, earlier_commands: &[&str], commands: &[&str]| {
             Circumstances { before: &before, after, earlier_commands, commands }.find_excuse("cp-1", "p").is_some()
@@ -86,7 +85,10 @@ mod tests {
         assert!(!is_excused(&before, &[], &[restore]));
         assert!(is_excused(&before, &[], &[off]));
         assert!(is_excused(&before, &[off], &[restore]));
-        assert!(is_excused(&list_uids("4"), &[], &[]));
+        let after = list_uids("4");
+        assert!(!is_excused(&after, &[], &[]));
+        let story = Circumstances { before: &before, after: &after, earlier_commands: &[], commands: &[] };
+        assert!(story.find_excuse("cp-1", "new").is_some());
     }
 
     #[test]
