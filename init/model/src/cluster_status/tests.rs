@@ -347,3 +347,17 @@ fn control_planes_that_a_restore_has_left_out_fail_although_their_nodes_are_read
     assert_eq!(list_causes(&status), [Cause::Machine; 2]);
     assert_says(&status, &["cp-2 is a control plane, but no member of etcd", "--node 192.0.2.3 status"]);
 }
+
+#[test]
+fn control_plane_without_its_address_gives_up_no_other_machine() {
+    for health in [[Healthy; 3], [NoLeader, Unreachable, Unreachable]] {
+        let mut cluster = ClusterObservation { etcd: Some(EtcdReport::sample(&health)), ..observe_healthy_cluster() };
+        cluster.mesh[1..].iter_mut().for_each(|member| member.agent_answers = Some(false));
+        assert_says(&cluster.judge(0), &["node remove a-worker"]);
+        cluster.lost_address = Some(("cp-1".to_owned(), build_address(0)));
+        let status = cluster.judge(0);
+        assert_eq!(list_causes(&status), [Cause::Check]);
+        assert_says(&status, &["no longer has 192.0.2.1, so it can't judge", "--node NEW-ADDRESS node reboot cp-1"]);
+        assert!(!["remove", "recover", "down"].iter().any(|word| status.render().contains(word)), "{status:?}");
+    }
+}

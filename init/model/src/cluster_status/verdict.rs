@@ -17,12 +17,15 @@ use crate::console_text::limit_text;
 use crate::etcd::quorum::{EtcdReport, MemberHealth, MemberReport};
 use crate::fencing;
 use crate::health::clock::ClockReading;
+use crate::health::upkeep::check_address;
 use crate::token::NodeRole;
 use crate::volumes::VolumeInventory;
 
 /// What a control plane has observed. A part that it could not read is empty, and has an entry in `unreadable`.
 #[derive(Debug, Default)]
 pub struct ClusterObservation {
+    /// The control plane's own name and address, if its machine no longer has that address.
+    pub lost_address: Option<(String, IpAddr)>,
     pub etcd: Option<EtcdReport>,
     /// The members of the mesh, with `agent_answers`.
     pub mesh: Vec<MachineRow>,
@@ -130,10 +133,24 @@ impl ClusterObservation {
         findings.extend(self.unreadable.iter().map(|reason| ClusterFinding::new(Cause::Unknown, reason, fix)));
         let mut warnings = self.judge_fleets(&rows, &mut findings);
         warnings.extend(self.judge_watchdogs());
+        if let Some(finding) = self.judge_own_address() {
+            // The others answer to its old address, so healthy machines look lost from here.
+            rows.values_mut().for_each(|row| (row.agent_answers, row.etcd) = (None, None));
+            (findings, warnings) = (vec![finding], Vec::new());
+        }
         findings.sort_by_key(|finding| finding.cause);
         let mut nodes: Vec<MachineRow> = rows.into_values().collect();
         nodes.sort_by_key(|row| !row.is_control_plane);
         ClusterStatus { nodes, findings, warnings }
+    }
+
+    fn judge_own_address(&self) -> Option<ClusterFinding> {
+        let (name, address) = self.lost_address.as_ref()?;
+        let failure = check_address(name, *address, false).err()?.to_string();
+        let (problem, fix) = split_fix(&failure, "ask another control plane");
+        let observed = format!("address fails on {name}: {problem}, so it can't judge the other machines");
+        let finding = ClusterFinding::new(Cause::Check, observed, fix).on_node(name);
+        Some(ClusterFinding { check: Some(CheckId::Address), ..finding })
     }
 
     /// Whether etcd works without this control plane. After a restore, its Node is as Ready as in the snapshot at first.

@@ -28,9 +28,9 @@ use crate::etcd;
 use crate::mesh::members_socket::load_mesh_view;
 use crate::node::ThisNode;
 use crate::renewal::list_certificates;
-use crate::sys::clock;
 use crate::sys::error::{ErrorCause, HostError};
 use crate::sys::root::SystemRoot;
+use crate::sys::{clock, tcp};
 use crate::upgrade::cluster::store;
 
 /// How long a member of etcd or an API server may take for a first answer.
@@ -43,8 +43,10 @@ const ADMISSION_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
 
 pub fn gather_cluster_status(root: &SystemRoot, this_node: &ThisNode) -> ClusterStatus {
     let fences_automatically = this_node.settings.programs.fences_automatically();
-    let mut seen = ClusterObservation { fences_automatically, ..ClusterObservation::default() };
-    let ask_members = |timeout: Duration| etcd::read_members(root, &this_node.node, timeout);
+    let node = &this_node.node;
+    let lost_address = (!tcp::has_address(node.address)).then(|| (node.name.clone(), node.address));
+    let mut seen = ClusterObservation { lost_address, fences_automatically, ..ClusterObservation::default() };
+    let ask_members = |timeout: Duration| etcd::read_members(root, node, timeout);
     let ask_api = |timeout: Duration| probe_api(this_node.api_client(root), timeout);
     let (mut own, mut members) = std::thread::scope(|scope| {
         let members = scope.spawn(|| ask_members(PROBE_TIMEOUT));
@@ -58,7 +60,7 @@ pub fn gather_cluster_status(root: &SystemRoot, this_node: &ThisNode) -> Cluster
     }
     seen.api_problem = own.as_ref().err().map(ToString::to_string);
     if let Some(api) = own.ok().or_else(|| find_other_api(root, this_node)) {
-        observe_objects(&api, &this_node.node.name, &mut seen);
+        observe_objects(&api, &node.name, &mut seen);
     }
     seen.etcd = keep_readable(&mut seen.unreadable, "etcd's members", members);
     let mesh = load_mesh_view(root).map_err(|error| HostError::unexpected(error.report.to_line()));
