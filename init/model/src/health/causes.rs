@@ -37,10 +37,10 @@ pub fn assign_causes<'a>(results: impl IntoIterator<Item = &'a mut HealthCheckRe
 }
 
 /// Says where to look next for the programs that fail by themselves on the node `name`, and what may mend them.
-/// Boots and trials store the bare observations. During a release's trial, a reboot would be refused.
-pub fn add_fixes(results: &mut [HealthCheckResult], name: &str, is_control_plane: bool, is_on_trial: bool) {
-    let advise = |program: &str, flag: &str| match is_on_trial {
-        true => format!("wait for the trial of its release, which restarts programs. See: kubeboot logs {program}"),
+/// Boots and trials store the bare observations. Until an upgrade or a rollback has ended, a reboot would be refused.
+pub fn add_fixes(results: &mut [HealthCheckResult], name: &str, is_control_plane: bool, is_upgrading: bool) {
+    let advise = |program: &str, flag: &str| match is_upgrading {
+        true => format!("wait for its upgrade or rollback, which restarts programs. See: kubeboot logs {program}"),
         false => format!("see why: kubeboot logs {program}. If it lasts: kubeboot node reboot {name}{flag}"),
     };
     // A node drains itself, for which it needs its API server and its kubelet.
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn no_reboot_is_advised_during_a_trial() {
+    fn no_reboot_is_advised_during_an_upgrade() {
         let mut results = [HealthCheckResult::new(CheckId::Api, Err("down"))];
         add_fixes(&mut results, "cp-1", true, true);
         assert!(results[0].observed.contains("Fix: wait") && !results[0].observed.contains("reboot"), "{results:?}");

@@ -14,7 +14,6 @@ use model::health::control_planes::ControlPlane;
 use model::health::{self, HealthCheckResult, causes, network_policies, var};
 use model::kubernetes::addons::policies;
 use model::settings::NetworkBackend;
-use model::slots::{SlotState, Slots};
 
 use crate::api_client::ApiClient;
 use crate::cli::status::{Status, upkeep};
@@ -28,6 +27,7 @@ use crate::node::ThisNode;
 use crate::release::releases;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
+use crate::upgrade::supervisor_channel::read_release_status;
 
 /// How long a member of etcd may take to answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -35,6 +35,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Needs the certificates in `status`.
 pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut Status) {
     let var = var::check_var(&this_node.node.name, find_write_error(root));
+    let is_writable = var.is_ok();
     let mut observer =
         HealthObserver::new(root, this_node).inspect_err(|error| status.problems.push(error.to_string())).ok();
     match &mut observer {
@@ -64,9 +65,8 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
     status.upkeep.extend(wrong_clock.map(|text| HealthCheckResult::new(CheckId::Clock, Err(text))));
     let upkeep = status.upkeep.iter_mut().filter(|result| may_be_cause || result.check != CheckId::Clock);
     causes::assign_causes(status.checks.iter_mut().chain(upkeep));
-    let upgrade = status.slots.as_ref().and_then(Slots::find_upgrade);
-    let is_on_trial = upgrade.is_some_and(|(_, content)| content.state == SlotState::Trial);
-    causes::add_fixes(&mut status.checks, &this_node.node.name, this_node.is_control_plane(), is_on_trial);
+    let is_upgrading = is_writable && read_release_status(root).is_ok_and(|releases| !releases.is_settled());
+    causes::add_fixes(&mut status.checks, &this_node.node.name, this_node.is_control_plane(), is_upgrading);
 }
 
 /// `control_planes` are none if no API server is ready, which a wrong clock may explain.
