@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use model::check::{CheckId, Failure};
 use model::cluster_upgrade::report::StepProgress;
-use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest, RevisionRecord};
+use model::cluster_upgrade::settings::record::{ChangeKind, ChangeRequest, INTERRUPTED_TRIAL, RevisionRecord};
 use model::console_text::limit_text;
 use model::exit::Exit;
 use model::paths;
@@ -120,7 +120,7 @@ impl<'a> Change<'a> {
         match &self.request.kind {
             ChangeKind::Live if was_cut_short => {
                 self.go_back(&wanted, &self.build_settings(&revision::read_record(self.root)?.overlay)?.0)?;
-                Err(HostError::unexpected("the trial was interrupted, because its program has ended"))
+                Err(HostError::unexpected(format!("{INTERRUPTED_TRIAL}, because its program has ended")))
             }
             ChangeKind::Live => self.try_live(&wanted, pending),
             ChangeKind::Boot => self.judge_boot(),

@@ -11,6 +11,7 @@ use crate::cluster_records::objects::format_time;
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, WaitReason, choose_next_nodes};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
+use crate::cluster_upgrade::settings::record::INTERRUPTED_TRIAL;
 use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeEvent, UpgradeState};
 use crate::console_text::limit_text;
 use crate::console_text::table::render_table;
@@ -111,10 +112,13 @@ impl NodeFailure {
     pub fn advise_on_settings(&self, may_roll_back: bool) -> String {
         let roll_back = if may_roll_back { "go back with kubeboot settings rollback, " } else { "" };
         let go_on = format_override_command(&self.node);
-        format!(
-            "apply a corrected text, {roll_back}try again with kubeboot upgrade resume, or go on without the node: \
-             {go_on}"
-        )
+        let (correct, resume) = ("apply a corrected text, ", "try again with kubeboot upgrade resume, ");
+        // Nothing speaks against a text whose trial has no verdict.
+        let ways = match self.reason.contains(INTERRUPTED_TRIAL) {
+            true => [resume, correct, roll_back],
+            false => [correct, roll_back, resume],
+        };
+        format!("{}or go on without the node: {go_on}", ways.concat())
     }
 }
 

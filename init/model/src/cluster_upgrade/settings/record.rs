@@ -11,6 +11,8 @@ use crate::upgrade::UpgradeOptions;
 
 const FORMAT: u32 = 1;
 const MAX_REJECTED: usize = 4;
+/// Nodes of every release begin their reason with these words if a trial has ended without a verdict.
+pub const INTERRUPTED_TRIAL: &str = "the trial was interrupted";
 
 /// The contents of [`paths::REVISION`]. Only a trial that has passed changes `overlay`, so a power cut is a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,8 +106,8 @@ impl RevisionRecord {
     /// Returns how the step of a lease has ended, while no change runs. None if the node has yet to begin it.
     pub fn judge_step(&self, lease: u64) -> Option<StepProgress> {
         let attempt = self.attempt.as_ref().filter(|attempt| attempt.lease == Some(lease))?;
-        let reason = "the trial was interrupted by a power cut, a restart or a full disk";
-        Some(attempt.outcome.clone().unwrap_or_else(|| StepProgress::Failed(reason.to_owned())))
+        let reason = format!("{INTERRUPTED_TRIAL} by a power cut, a restart or a full disk");
+        Some(attempt.outcome.clone().unwrap_or(StepProgress::Failed(reason)))
     }
 
     /// Returns the sentences for `kubeboot status`. They need no API server.

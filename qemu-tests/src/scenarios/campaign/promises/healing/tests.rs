@@ -132,6 +132,16 @@ fn stopped_upgrade_is_rolled_back_because_its_cause_is_unknown() {
 }
 
 #[test]
+fn text_of_an_interrupted_trial_is_tried_again_before_it_is_corrected() {
+    let choose_first = |reason: &str| {
+        let failure = NodeFailure { node: "cp-2".to_owned(), reason: reason.to_owned() };
+        list_actions(&read_lead(&format!("Fix: {}", failure.advise_on_settings(true))), &[On, On], true).remove(0)
+    };
+    assert_eq!(choose_first("the trial was interrupted by a power cut"), "kubeboot upgrade resume");
+    assert_eq!(choose_first("kubelet keeps failing"), "apply the last good settings");
+}
+
+#[test]
 fn program_that_keeps_failing_gets_a_reboot() {
     let mut results = [HealthCheckResult::new(CheckId::Kubelet, Err("down"))];
     causes::add_fixes(&mut results, "cp-2", true, false);
