@@ -20,10 +20,14 @@ pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
         return Ok(state);
     }
     let snapshots = if is_control_plane { " or snapshots (kubeboot etcd delete SNAPSHOT)" } else { "" };
+    // Rounded, the free space and the reserve may look the same.
+    let limit = match disk.spare() {
+        0 => format!("below {}", format_size(disk.reserve())),
+        spare => format!("once {} more are used", format_size(spare)),
+    };
     Err(format!(
-        "{state}; below {}, pods are evicted and upgrades refused. Fix: enlarge the disk and restart the machine, or \
-         delete pods{snapshots}",
-        format_size(disk.reserve())
+        "{state}; {limit}, pods are evicted and upgrades refused. Fix: enlarge the disk and restart the machine, or \
+         delete pods{snapshots}"
     )
     .into())
 }
@@ -90,6 +94,15 @@ pub fn check_registration(name: &str, node: Option<&Node>, cni_config: &str) -> 
 mod tests {
     use crate::certificates::Validity;
     use crate::health::upkeep::*;
+
+    #[test]
+    fn early_warning_about_the_disk_names_what_is_left_above_the_reserve() {
+        let describe = |mebibytes: u64| {
+            check_disk(DiskSpace { available: mebibytes << 20, total: 7 << 30 }, false).unwrap_err().to_string()
+        };
+        assert!(describe(1074).contains("1 GiB free of 7 GiB; once 50 MiB more are used"), "{}", describe(1074));
+        assert!(describe(900).contains("900 MiB free of 7 GiB; below 1 GiB"), "{}", describe(900));
+    }
 
     #[test]
     fn disk_fails_before_pods_are_evicted() {
