@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::actions::{carry_out, read_pointer};
 use super::choosing::{Action, Hardware, Lead, Situation, begins_with};
 use super::complaints::Complaint;
-use super::reading::{Act, describe_limit, find_fixes, normalize_fix, read_fix};
+use super::reading::{Act, describe_limit, find_clause, find_fixes, normalize_fix, read_fix};
 use crate::scenarios::campaign::cluster::Cluster;
 use crate::scenarios::campaign::commands::USAGE_HINT;
 use crate::scenarios::campaign::lock;
@@ -200,8 +200,8 @@ fn find_repair(cluster: &Cluster, lead: &Lead) -> Option<Choice> {
     let ledger = lock(&cluster.ledger);
     ledger.lasting_faults.iter().find_map(|fault| {
         let text = fault.asked_by.iter().find(|text| lead.is_printed && lead.fix.contains(text.as_str()))?;
-        let clause = lead.fix.split(['.', ';']).find(|part| part.contains(text.as_str())).unwrap_or(text);
-        let (action, clause) = (Action::Repair(fault.description.clone()), clause.trim().to_owned());
+        let clause = find_clause(&lead.fix, text);
+        let (action, clause) = (Action::Repair(fault.description.clone()), clause.to_owned());
         Some(Choice { action, lead: lead.clone(), clause })
     })
 }

@@ -167,6 +167,12 @@ fn read_command(clause: &str) -> Option<Act> {
     })
 }
 
+/// Returns the part of a fix that has these words, up to a semicolon or the end of its sentence.
+pub(super) fn find_clause<'a>(fix: &'a str, words: &'a str) -> &'a str {
+    let mut clauses = fix.split(". ").flat_map(|sentence| sentence.split(';'));
+    clauses.find(|clause| clause.contains(words)).unwrap_or(words).trim().trim_end_matches('.')
+}
+
 /// Returns the flag with which a command that has refused says that it would go on.
 pub(super) fn find_flag(refusal: &str) -> Option<String> {
     let fix = find_fixes(refusal).pop()?;

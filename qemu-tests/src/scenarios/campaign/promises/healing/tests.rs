@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::choosing::{Hardware, Lead, Situation};
 use super::complaints::Complaint;
-use super::reading::{describe_limit, find_fixes, find_flag, normalize_fix, read_fix};
+use super::reading::{describe_limit, find_clause, find_fixes, find_flag, normalize_fix, read_fix};
 use crate::scenarios::campaign::node::Power::{self, Lost, Off, On};
 
 /// Returns the control planes `cp-1`, `cp-2`, … at 192.0.2.1, 192.0.2.2, ….
@@ -199,6 +199,13 @@ fn dead_ends_are_told_apart() {
 fn names_and_addresses_make_no_fix_distinct() {
     let fix = "let UDP 8472 pass to worker-12: kubeboot --node 10.77.0.14 node remove cp-1";
     assert_eq!(normalize_fix(fix), "let UDP 8472 pass to NAME: kubeboot --node ADDRESS node remove NAME");
+}
+
+#[test]
+fn dot_of_an_address_ends_no_clause() {
+    let fix = "look first; let UDP 8472 pass to 10.77.0.14 and back. Then ask again.";
+    assert_eq!(find_clause(fix, "UDP 8472"), "let UDP 8472 pass to 10.77.0.14 and back");
+    assert_eq!(find_clause(fix, "again"), "Then ask again");
 }
 
 #[test]
