@@ -151,7 +151,8 @@ pub fn update_own_address(root: &SystemRoot, node: &NodeIdentity) -> Result<bool
 
 /// Checks that every voting member answers, and returns them.
 pub fn check_voters(root: &SystemRoot, own: IpAddr) -> Result<Vec<Member>, HostError> {
-    let mut members = EtcdClient::new(root, &format_client_url(own))?.list_members()?;
+    let client = EtcdClient::new(root, &format_client_url(own))?;
+    let mut members = client.list_members().context("etcd has no quorum, or this machine's member is down")?;
     members.retain(|member| !member.is_learner);
     for member in &members {
         connect_to_healthy_member(root, &member.client_urls).context(format!("etcd's member {}", member.name))?;

@@ -12,6 +12,9 @@ use crate::upgrade::UpgradeOptions;
 use crate::upgrade::os_image::RunningOsImage;
 use crate::upgrade::plan::UpgradeFacts;
 
+/// The fix if a control plane may not stop. Without a quorum, the refusal itself can name no machine.
+pub const ETCD_HEALTH_FIX: &str = "first repair what this finds: kubeboot status --cluster";
+
 /// A rule that forbids the upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
@@ -158,7 +161,7 @@ pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFac
     });
     let older = release.manifest.target_version().as_release().filter(|new| *new < running);
     let downgrade = older.map(|new| ("downgrade", format!("{new} is older than {running}"), "use kubeboot rollback"));
-    let etcd = facts.etcd_problem.clone().map(|problem| ("etcd-health", problem, "repair that control plane first"));
+    let etcd = facts.etcd_problem.clone().map(|problem| ("etcd-health", problem, ETCD_HEALTH_FIX));
     let cluster = facts.cluster_upgrade.map(|version| {
         ("cluster-upgrade", format!("the cluster's upgrade to {version} has not ended"), "see kubeboot upgrade status")
     });

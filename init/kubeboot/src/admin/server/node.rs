@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use model::health::var;
+use model::upgrade::rules::ETCD_HEALTH_FIX;
 use protocol::admin::KEEPALIVE_INTERVAL;
 use protocol::admin::maintenance::{MaintenanceRequest, NodeAction};
 use serde_json::json;
@@ -127,7 +128,7 @@ fn check_control_plane_may_stop(root: &SystemRoot, this_node: &ThisNode) -> Resu
     if let Err(error) = etcd::check_other_control_planes(root, this_node)
         && !etcd::is_only_own_member_down(root, &this_node.node, MEMBER_TIMEOUT)
     {
-        return Err(refuse(error, "repair that control plane first, or add --force."));
+        return Err(refuse(error, &format!("{ETCD_HEALTH_FIX}, or add --force.")));
     }
     store::find_lease_holder(root, this_node).map_or(Ok(()), |holder| {
         let fix = "wait for that node after kubeboot upgrade pause, or add --force.";
