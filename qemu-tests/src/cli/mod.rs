@@ -68,6 +68,10 @@ pub struct CliOptions {
     /// With --only or --campaign: test kubeboot as it is shipped, as every other run does
     #[arg(long)]
     shipped: bool,
+    /// With --only: start two machines for each processor. They idle about half of the time, so the run ends sooner,
+    /// but a scenario with short timeouts may fail, and must then be repeated without this option
+    #[arg(long, requires = "only")]
+    crowded: bool,
     /// Test nothing, but build all that is slow and that no edit changes; with --only or --long, also what those
     /// scenarios need
     #[arg(long, conflicts_with_all = ["fast", "bench", "mutations", "conformance", "list"])]

@@ -22,6 +22,7 @@ use crate::runner::{self, Deadline, HostCapacity, JobOutcome, ScenarioJob};
 use crate::scenario::Schedule;
 use crate::summary::RunSummary;
 use crate::test_image::{TestRelease, build_test_image};
+use crate::uml::processor::DemandBalancer;
 use crate::uml::{self, Uml};
 use crate::{checks, timeout};
 
@@ -191,7 +192,11 @@ fn run_scenarios(
         for job in jobs.extract_if(.., |job| !is_core(job) && runner::select_backend(&labs, job.scenario).is_err()) {
             results.summary.add_not_run(job.scenario.name, UNSUPPORTED);
         }
-        let (capacity, machine_start) = (HostCapacity::available(), Instant::now());
+        let (mut capacity, machine_start) = (HostCapacity::available(), Instant::now());
+        let _spreading = options.crowded.then(|| {
+            capacity.processors *= 2;
+            DemandBalancer::spread_until_dropped()
+        });
         let HostCapacity { processors, memory_mib } = capacity;
         println!("{} scenarios, {processors} processors, {memory_mib} MiB for machines", jobs.len());
         runner::run_jobs(&labs, jobs, capacity, deadline, |job, outcome| results.add_outcome(job, outcome));

@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -98,6 +99,21 @@ pub struct DemandBalancer {
 }
 
 impl DemandBalancer {
+    /// Spreads the machines every two seconds, until the result is dropped or the host refuses it.
+    #[must_use]
+    pub fn spread_until_dropped() -> mpsc::Sender<()> {
+        let (guard, end) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut balancer = Self::default();
+            while end.recv_timeout(Duration::from_secs(2)) == Err(RecvTimeoutError::Timeout) {
+                if let Err(error) = balancer.spread() {
+                    return println!("       the machines stay on their processors: {error:#}");
+                }
+            }
+        });
+        guard
+    }
+
     /// Moves the machines by their demand since the last call.
     ///
     /// # Errors
