@@ -43,6 +43,8 @@ pub enum CheckId {
     /// Packets to the pod addresses of other nodes are answered.
     PodTraffic,
     Disk,
+    /// The kubelet refuses no pods for lack of disk space, memory or process IDs.
+    Pressure,
     VolumeDisk,
     EtcdSpace,
     Authorities,

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::api_objects::Node;
 use crate::check::CheckId;
 use crate::console_text::{equal_except_numbers, limit_text};
+use crate::health::upkeep::describe_pressure;
 
 pub const ANNOTATION: &str = "kubeboot.local/checks";
 const MAX_FAILING_CHECKS: usize = 16;
@@ -38,6 +39,14 @@ impl NodeChecks {
     pub fn from_node(node: &Node) -> Option<Self> {
         let NodeChecks { boot_id, failing } = serde_json::from_str(node.metadata.annotations.get(ANNOTATION)?).ok()?;
         (boot_id == node.status.node_info.boot_id).then(|| NodeChecks::new(boot_id, failing))
+    }
+
+    /// Returns the failing checks. The pressure is taken from the Node, which is minutes ahead of the report.
+    pub fn list_current(self, node: &Node) -> Vec<FailingCheck> {
+        let disk_fails = self.failing.iter().any(|it| it.check == CheckId::Disk);
+        let pressure = describe_pressure(node, disk_fails);
+        let pressure = pressure.map(|observed| FailingCheck { check: CheckId::Pressure, observed });
+        self.failing.into_iter().filter(|it| it.check != CheckId::Pressure).chain(pressure).collect()
     }
 
     /// Whether both differ at most in numbers, such as the free space, which are not worth a write.

@@ -35,13 +35,17 @@ fn build_checks(boot_id: &str, failing: &[(&str, &str)]) -> NodeChecks {
 
 /// A Node that is Ready in the boot `now`.
 fn observe_node(index: usize, kubeboot: Option<&str>, checks: &NodeChecks) -> ObservedNode {
+    observe_node_with(index, kubeboot, checks, &["Ready"])
+}
+
+fn observe_node_with(index: usize, kubeboot: Option<&str>, checks: &NodeChecks, conditions: &[&str]) -> ObservedNode {
     let mut report = build_report(index != WORKER, "1.37.2-1".parse().unwrap());
     report.kubeboot = kubeboot.map(str::to_owned);
     let labels = if index == WORKER { json!({}) } else { json!({CONTROL_PLANE_LABEL: ""}) };
     let annotations = json!({REPORT_ANNOTATION: json!(report).to_string(), ANNOTATION: json!(checks).to_string()});
     let status = json!({
         "addresses": [{"type": "InternalIP", "address": build_address(index)}],
-        "conditions": [{"type": "Ready", "status": "True"}],
+        "conditions": Vec::from_iter(conditions.iter().map(|kind| json!({"type": kind, "status": "True"}))),
         "nodeInfo": {"bootID": "now"},
     });
     let metadata = json!({"name": NAMES[index], "labels": labels, "annotations": annotations});
@@ -93,6 +97,23 @@ fn healthy_cluster_has_a_row_for_each_machine_and_no_finding() {
     assert_eq!(Vec::from_iter(status.nodes.iter().map(|row| row.name.as_str())), NAMES);
     assert!(status.findings.is_empty() && status.render().matches("pass\n").count() == 4, "{}", status.render());
     assert_eq!(serde_json::from_value::<ClusterStatus>(json!(status)).unwrap(), status);
+}
+
+#[test]
+fn node_under_pressure_is_named_as_long_as_its_kubelet_says_so() {
+    let judge = |reported: &[(&str, &str)], conditions: &[&str]| {
+        let mut cluster = observe_healthy_cluster();
+        let (checks, conditions) = (build_checks("now", reported), [&["Ready"], conditions].concat());
+        cluster.nodes.as_mut().unwrap()[WORKER] = observe_node_with(WORKER, Some("0.2.0"), &checks, &conditions);
+        cluster.judge(0)
+    };
+    for kind in ["DiskPressure", "MemoryPressure", "PIDPressure"] {
+        assert_says(&judge(&[], &[kind]), &["FAIL pressure", "pressure fails on a-worker", kind, "wait five minutes"]);
+    }
+    assert!(judge(&[("pressure", "an old report")], &[]).findings.is_empty());
+    assert_eq!(judge(&[("pressure", "an old report")], &["DiskPressure"]).findings.len(), 1);
+    assert_eq!(judge(&[("disk", "full")], &["DiskPressure"]).nodes[WORKER].failing_checks, Some(vec![CheckId::Disk]));
+    assert_says(&judge(&[("disk", "full")], &["DiskPressure", "MemoryPressure"]), &["FAIL disk,pressure"]);
 }
 
 #[test]

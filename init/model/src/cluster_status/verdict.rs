@@ -95,7 +95,7 @@ impl ObservedNode {
             ..MachineRow::default()
         };
         let addresses = node.list_addresses();
-        let checks = NodeChecks::from_node(node).filter(|_| !is_older).map(|checks| checks.failing);
+        let checks = NodeChecks::from_node(node).filter(|_| !is_older).map(|checks| checks.list_current(node));
         let takes_part = node.metadata.annotations.contains_key(fencing::REPORT_KEY);
         let is_armed = takes_part.then(|| fencing::find_armed_watchdog(node).is_some());
         ObservedNode { row, addresses, is_older, is_fenced: fencing::is_fenced(node), is_armed, checks }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::api_objects::Node;
+use crate::api_objects::{Condition, Node};
 use crate::certificates::expiry::CertificateStatus;
 use crate::certificates::{DAY, UnixSeconds};
 use crate::facts::DiskSpace;
@@ -30,6 +30,20 @@ pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
          delete pods{snapshots}"
     )
     .into())
+}
+
+/// Says why the kubelet refuses new pods, if it does. A failing check `disk` has the better fix for a full disk.
+pub fn describe_pressure(node: &Node, disk_fails: bool) -> Option<String> {
+    let conditions =
+        [("DiskPressure", "space or inodes on /var"), ("PIDPressure", "process IDs"), ("MemoryPressure", "memory")];
+    let is_reported = |kind: &str| node.find_condition(kind).is_some_and(Condition::is_true);
+    let (kind, resource) = conditions.into_iter().skip(disk_fails.into()).find(|(kind, _)| is_reported(kind))?;
+    let pods = if kind == "MemoryPressure" { "new pods without requests" } else { "new pods" };
+    Some(format!(
+        "the kubelet reports {kind}, so it refuses {pods}. Fix: wait five minutes after the node has enough \
+         {resource} again. If it stays, delete pods there or enlarge the machine, and see what is evicted: kubectl \
+         get events --all-namespaces --field-selector reason=Evicted"
+    ))
 }
 
 /// Checks the authority that ends first. None if there is none among the certificates.

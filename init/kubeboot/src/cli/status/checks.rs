@@ -52,6 +52,9 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
     let addons = pods.and_then(|pods| health::upkeep::check_addons(pods));
     status.upkeep.extend(addons.map(|result| HealthCheckResult::new(CheckId::Addons, result)));
     let own_node = observer.as_ref().and_then(|observer| observer.observed().node.as_ref()?.as_ref().ok());
+    let disk_fails = status.upkeep.iter().any(|result| result.check == CheckId::Disk && !result.pass);
+    let pressure = own_node.and_then(|node| health::upkeep::describe_pressure(node, disk_fails));
+    status.upkeep.extend(pressure.map(|text| HealthCheckResult::new(CheckId::Pressure, Err(text))));
     if own_node.is_some_and(|node| node.spec.unschedulable) {
         status.upkeep.extend(api.and_then(|api| upkeep::check_cordon(root, api, &this_node.node.name)));
     }
