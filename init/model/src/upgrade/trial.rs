@@ -79,6 +79,7 @@ pub struct Trial {
     progress: Option<Progress>,
     crashes: BTreeMap<String, u32>,
     last_disturbance: Option<Disturbance>,
+    has_met_full_disk: bool,
     time_without_cluster: Duration,
     /// For a comparison: the rest of [`COMPARISON_GRACE`].
     grace: Option<Duration>,
@@ -124,6 +125,7 @@ impl Trial {
             progress: options.follows_progress().then(Progress::default),
             crashes: BTreeMap::new(),
             last_disturbance: None,
+            has_met_full_disk: false,
             time_without_cluster: Duration::ZERO,
             grace: None,
             ignores_other_nodes: false,
@@ -160,6 +162,7 @@ impl Trial {
             // Programs back off while they fail, so they need time after even a short disturbance.
             self.deadline = (self.deadline + interval).max(now + self.timeout / 2);
             self.last_disturbance = Some(disturbance.clone());
+            self.has_met_full_disk |= matches!(disturbance, Disturbance::DiskFull(_));
             if matches!(disturbance, Disturbance::ClusterAway(_) | Disturbance::NodeDeleted) {
                 self.time_without_cluster += interval;
             }
@@ -196,6 +199,12 @@ impl Trial {
             return fail(FailureCause::NoEffect { check }, problem);
         }
         if now >= self.deadline || self.grace == Some(Duration::ZERO) {
+            // More time may not help, because a DaemonSet whose pods are refused backs off for up to 15 minutes.
+            if self.has_met_full_disk && seen.crashes.is_empty() && seen.fails_only_remotely() {
+                let reason =
+                    format!("/var was nearly full, after which the kubelet refuses pods for a while; {problem}");
+                return Some(TrialOutcome::Unclear { reason, is_cut_off: false });
+            }
             return fail(FailureCause::Timeout { check }, format!("after {} s, {problem}", now.as_secs()));
         }
         // The release itself may have cut the node off, and then it must be gone before the node's pods are evicted.
@@ -396,6 +405,20 @@ mod tests {
         let run = |crashed| run_trial(|_| observe(true, crashed, Some(Disturbance::NodeDeleted)));
         assert!(matches!(run(None), (TrialOutcome::Unclear { is_cut_off: false, .. }, 240)));
         assert!(matches!(run(Some("kubelet")), (TrialOutcome::Failed(_), 2)));
+    }
+
+    #[test]
+    fn pods_that_are_refused_after_a_full_disk_give_no_verdict() {
+        let run = |kind, check: CheckId| {
+            let checks = [(check, 330)];
+            let disturbance = |second| disturb(kind).filter(|_| second < 30);
+            run_trial(|second| Observation { disturbance: disturbance(second), ..start_slowly(&checks)(second) }).0
+        };
+        for check in [CheckId::ScheduledPod, CheckId::Workload("mine".into())] {
+            assert!(matches!(run(1, check.clone()), TrialOutcome::Unclear { is_cut_off: false, .. }));
+            assert_eq!(run(2, check.clone()), time_out(check, 269));
+        }
+        assert_eq!(run(1, CheckId::Kubelet), time_out(CheckId::Kubelet, 269));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use crate::scenario::{TestEnvironment, check_contains};
 use crate::scenarios::admin::{create_ssh_key, read_public_key};
 use crate::scenarios::join::FOUNDER;
 use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster};
+use crate::scenarios::upgrade::surroundings::NEARLY_FILL_DISK;
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 use crate::scenarios::workload::{run_on_node, start_test_pods};
 use crate::wait::{CONDITION_TIMEOUT, PollOutcome, await_condition};
@@ -233,11 +234,10 @@ fn check_deleted_node(cluster: &mut UpgradeCluster) -> Result<()> {
 
 fn check_backup(cluster: &mut UpgradeCluster) -> Result<()> {
     await_output(cluster, 0, &["status"], "Ready: every health check passes")?;
-    let fill = "fallocate -l $(($(df -B1 --output=avail /var | tail -1) - 200000000)) /var/fill";
     run_script(
         cluster,
         FOUNDER,
-        &format!("{fill}; systemd-run --on-active=1 rm /etc/kubernetes/manifests/kube-apiserver.yaml"),
+        &format!("{NEARLY_FILL_DISK}; systemd-run --on-active=1 rm /etc/kubernetes/manifests/kube-apiserver.yaml"),
     )?;
     await_output(cluster, 0, &["status"], "FAIL api")?;
     cluster.run_on_founder(&["status"], 1, &["FAIL disk", "kubeboot etcd delete"])?;

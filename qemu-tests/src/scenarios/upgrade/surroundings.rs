@@ -6,10 +6,14 @@ use model::token::NodeRole;
 
 use crate::scenario::{READY_TIMEOUT, TestEnvironment};
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster};
+use crate::scenarios::upgrade::day_two::{WORKER, await_output};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 
 /// Leaves no free block on `/var`, not even for root.
 pub(in crate::scenarios) const FILL_DISK: &str = "fallocate -l 100G /var/fill || cat /dev/zero >/var/fill2 || true";
+/// Leaves 200 MB, so that the kubelet evicts pods and all writes still work.
+pub(super) const NEARLY_FILL_DISK: &str =
+    "fallocate -l $(($(df -B1 --output=avail /var | tail -1) - 200000000)) /var/fill";
 pub(in crate::scenarios) const FREE_DISK: &str = "rm -f /var/fill /var/fill2";
 
 pub(super) fn check_faults(env: &mut TestEnvironment) -> Result<()> {
@@ -18,7 +22,8 @@ pub(super) fn check_faults(env: &mut TestEnvironment) -> Result<()> {
     check_lost_network(cluster, 3)?;
     check_damage_in_use(cluster)?;
     check_clock_steps(cluster, 4)?;
-    check_full_disk(cluster, 5)?;
+    check_pressure(cluster, 5)?;
+    check_full_disk(cluster, 6)?;
     let verdicts = cluster.await_status("the status", |_| true)?.table.verdicts;
     ensure!(verdicts.is_empty(), "a release was condemned: {verdicts:?}");
     Ok(())
@@ -85,6 +90,21 @@ fn check_clock_steps(cluster: &mut UpgradeCluster, build: u32) -> Result<()> {
     run_during_trial(cluster, "date -s +365days; sleep 25; date -s -730days; sleep 25; date -s +365days")?;
     begin_trial(cluster, build)?;
     cluster.await_commit(build).map(drop)
+}
+
+/// The disk is soon free again, but the kubelet refuses the trial's pod for five minutes, which outlast the timeout.
+fn check_pressure(cluster: &mut UpgradeCluster, build: u32) -> Result<()> {
+    run_during_trial(cluster, &format!("{NEARLY_FILL_DISK}; sleep 45; {FREE_DISK}"))?;
+    let release = build_release(cluster.env, &describe_build(build), None)?;
+    cluster.run(&["upgrade", &release, "--hold=10", "--timeout=120"], 0, &[])?;
+    await_output(cluster, 1, &["status"], "FAIL pressure")?;
+    await_output(cluster, 0, &["status", "--cluster"], &format!("pressure fails on {WORKER}"))?;
+    let history = cluster.await_commit(build)?.table.history;
+    let has_returned = history.iter().any(|entry| entry.reason.contains("the kubelet refuses pods"));
+    ensure!(has_returned, "no trial has ended because of the pressure: {history:?}");
+    // The pod that runs scripts there was evicted.
+    cluster.kubectl.run(&["delete", "pod", "node-node-1", "--namespace=privileged", "--ignore-not-found"])?;
+    await_output(cluster, 1, &["status"], "Ready: every health check passes")
 }
 
 /// The commit can't be written, so the machine goes back. Once there is space, it tries again by itself.
