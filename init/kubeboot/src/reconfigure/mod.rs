@@ -164,6 +164,10 @@ impl<'a> Change<'a> {
             self.system.report_step("settings: applied", StepOutcome::Done, self.system.now() - start);
             match watched.watch()? {
                 TrialOutcome::Passed(reason) => self.commit(pending, &reason),
+                TrialOutcome::Unclear { reason, is_cut_off: false } => {
+                    Err(HostError::unexpected(format!("{INTERRUPTED_TRIAL}: {reason}")))
+                }
+                // The settings themselves may have cut the node off.
                 TrialOutcome::Failed(Failure { reason, .. }) | TrialOutcome::Unclear { reason, .. } => {
                     Err(HostError::unexpected(reason))
                 }

@@ -131,6 +131,12 @@ fn settings_that_cut_the_node_off_are_left_before_its_pods_are_evicted() {
 }
 
 #[test]
+fn trial_on_a_slow_disk_counts_as_interrupted() {
+    let node = try_live(|at| at.has_revision.then_some(Fault::Surroundings(Disturbance::DiskSlow)));
+    assert_left(&node, "the trial was interrupted: the disk is slow; the check api fails: no answer");
+}
+
+#[test]
 fn outcome_waits_until_the_node_has_recovered() {
     let node = try_live(|at| match at.has_revision {
         true => Some(Fault::Crash("kubelet")),
