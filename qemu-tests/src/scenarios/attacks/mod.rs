@@ -56,7 +56,8 @@ fn check_attacks_fail(env: &mut TestEnvironment) -> Result<()> {
 }
 
 /// Compares the OCI spec that containers start from with the default of the release's own containerd. They may
-/// differ only in the capability that containers must not have, and in what the kubelet sets for each pod.
+/// differ only in the capability that containers must not have, in the limit of open files, and in what the kubelet
+/// sets for each pod.
 ///
 /// # Errors
 /// They differ in something else: containerd has changed its default.
@@ -72,7 +73,7 @@ fn check_container_base_spec(kubectl: &Kubectl) -> Result<()> {
         linux.remove(set_by_kubelet);
     }
     let process = default_spec["process"].as_object_mut().context("the default spec has no section process")?;
-    process.remove("rlimits");
+    process.insert("rlimits".into(), json!([{"type": "RLIMIT_NOFILE", "hard": 1 << 20, "soft": 1 << 20}]));
     let capabilities = process.get_mut("capabilities").and_then(Value::as_object_mut);
     let capabilities = capabilities.context("the default spec has no capabilities")?;
     for set in capabilities.values_mut().filter_map(Value::as_array_mut) {
