@@ -113,7 +113,8 @@ fn node_under_pressure_is_named_as_long_as_its_kubelet_says_so() {
     assert!(judge(&[("pressure", "an old report")], &[]).findings.is_empty());
     assert_eq!(judge(&[("pressure", "an old report")], &["DiskPressure"]).findings.len(), 1);
     assert_eq!(judge(&[("disk", "full")], &["DiskPressure"]).nodes[WORKER].failing_checks, Some(vec![CheckId::Disk]));
-    assert_says(&judge(&[("disk", "full")], &["DiskPressure", "MemoryPressure"]), &["FAIL disk,pressure"]);
+    let both = judge(&[("disk", "full")], &["DiskPressure", "MemoryPressure"]);
+    assert_says(&both, &["FAIL disk,pressure", "MemoryPressure, so it refuses new pods\n"]);
 }
 
 #[test]

@@ -38,7 +38,8 @@ pub fn describe_pressure(node: &Node, disk_fails: bool) -> Option<String> {
         [("DiskPressure", "space or inodes on /var"), ("PIDPressure", "process IDs"), ("MemoryPressure", "memory")];
     let is_reported = |kind: &str| node.find_condition(kind).is_some_and(Condition::is_true);
     let (kind, resource) = conditions.into_iter().skip(disk_fails.into()).find(|(kind, _)| is_reported(kind))?;
-    let pods = if kind == "MemoryPressure" { "new pods without requests" } else { "new pods" };
+    let lacks_only_memory = kind == "MemoryPressure" && !is_reported("DiskPressure");
+    let pods = if lacks_only_memory { "new pods without requests" } else { "new pods" };
     Some(format!(
         "the kubelet reports {kind}, so it refuses {pods}. Fix: wait five minutes after the node has enough \
          {resource} again. If it stays, delete pods there or enlarge the machine, and see what is evicted: kubectl \

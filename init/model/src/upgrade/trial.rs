@@ -414,7 +414,7 @@ mod tests {
             let disturbance = |second| disturb(kind).filter(|_| second < 30);
             run_trial(|second| Observation { disturbance: disturbance(second), ..start_slowly(&checks)(second) }).0
         };
-        for check in [CheckId::ScheduledPod, CheckId::Workload("mine".into())] {
+        for check in [CheckId::ScheduledPod, CheckId::Dns] {
             assert!(matches!(run(1, check.clone()), TrialOutcome::Unclear { is_cut_off: false, .. }));
             assert_eq!(run(2, check.clone()), time_out(check, 269));
         }
