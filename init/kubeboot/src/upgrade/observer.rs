@@ -220,7 +220,7 @@ fn list_log_folders(root: &SystemRoot) -> Vec<(&'static str, PathBuf)> {
 
 /// The kubelet names each log after the container's restart count. Logs of earlier boots are ignored, because the
 /// container's first start after a reboot raises the count too, and is no crash.
-fn read_restart_count(folder: &Path, boot_time: u64) -> Option<u32> {
+pub(super) fn read_restart_count(folder: &Path, boot_time: u64) -> Option<u32> {
     let is_from_this_boot = |log: &&PathBuf| log.metadata().is_ok_and(|it| it.mtime().unsigned_abs() >= boot_time);
     let logs = files::list_directory(folder).ok()?;
     logs.iter().filter(is_from_this_boot).filter_map(|log| log.file_stem()?.to_str()?.parse().ok()).max()

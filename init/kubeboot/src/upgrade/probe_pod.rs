@@ -18,6 +18,7 @@ use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
 use crate::sys::tcp::check_port;
 use crate::sys::{clock, files, random};
+use crate::upgrade::observer::read_restart_count;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this time, a pod that is not in the API is looked for on the node.
@@ -88,9 +89,11 @@ impl ProbePod {
         pods.into_iter().find(|pod| pod.to_string_lossy().contains(&prefix)).map(|pod| pod.join("probe"))
     }
 
-    /// Reads the address that the pod has logged at its start. It is the last word of the line.
+    /// Reads the address that the pod has logged at its last start. It is the last word of the line. A restart of the
+    /// kubelet cancels a start that is under way, so the first log may be empty or gone.
     fn read_logged_address(&self, root: &SystemRoot) -> Option<IpAddr> {
-        let log = files::read_optional(&self.find_log_folder(root)?.join("0.log")).ok()??;
+        let folder = self.find_log_folder(root)?;
+        let log = files::read_optional(&folder.join(format!("{}.log", read_restart_count(&folder, 0)?))).ok()??;
         String::from_utf8_lossy(&log).lines().next()?.rsplit(' ').next()?.parse().ok()
     }
 
@@ -126,4 +129,23 @@ fn fetch_results(address: IpAddr) -> io::Result<Vec<HealthCheckResult>> {
     let stream = TcpStream::connect_timeout(&SocketAddr::new(address, PROBE_PORT), CONNECT_TIMEOUT)?;
     stream.set_read_timeout(Some(3 * CONNECT_TIMEOUT))?;
     Ok(serde_json::from_reader(io::BufReader::new(stream.take(4096)))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::upgrade::probe_pod::*;
+
+    #[test]
+    fn address_is_that_of_the_last_start() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = SystemRoot::at(folder.path());
+        let pod = ProbePod { manifest: root.path("/probe.yaml"), name: "probe-1".to_owned(), created: Duration::ZERO };
+        let logs = root.path("/var/log/pods/kube-system_probe-1-node_uid/probe");
+        std::fs::create_dir_all(&logs).unwrap();
+        for (name, address) in [("0.log", None), ("1.log", Some("10.244.0.7")), ("10.log", Some("10.244.0.8"))] {
+            let line = address.map(|address| format!("2027-01-01T00:00:00Z stdout F {address}\n"));
+            std::fs::write(logs.join(name), line.unwrap_or_default()).unwrap();
+            assert_eq!(pod.read_logged_address(&root), address.map(|address| address.parse().unwrap()));
+        }
+    }
 }
