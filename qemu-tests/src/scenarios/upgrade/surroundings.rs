@@ -73,10 +73,13 @@ fn check_damage_in_use(cluster: &mut UpgradeCluster) -> Result<()> {
     let damaged = cluster.await_status("the status", |_| true)?.active.digest;
     cluster.run(&["release", "verify"], 0, &["every block is as signed"])?;
     let file = format!("{}/{damaged}.release", model::paths::RELEASES);
+    // The pages of a program that runs stay in memory, so nothing would read their blocks again.
+    let unused = "/run/kubeboot/slot/bin/age";
     cluster.run_script(&format!(
-        "echo rot | dd of={file} bs=1 seek=1000000 conv=notrunc,fsync; echo 3 >/proc/sys/vm/drop_caches"
+        "offset=$(filefrag -b1 -e {unused} | tr -d . | awk '$1 == \"9:\" {{print $4}}'); \
+         echo rot | dd of={file} bs=1 seek=$offset conv=notrunc,fsync; echo 3 >/proc/sys/vm/drop_caches"
     ))?;
-    cluster.run_script("systemd-run sh -c 'cat /run/kubeboot/slot/bin/[a-f]* >/dev/null'")?;
+    cluster.run_script(&format!("systemd-run cksum {unused}"))?;
     await_console(cluster, "is not what was signed")?;
     let status =
         cluster.await_status("a good copy to run", |status| status.is_settled() && status.active.digest != damaged)?;
