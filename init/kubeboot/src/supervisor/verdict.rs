@@ -190,6 +190,10 @@ impl WatchedRelease<'_> {
             swap::restart_old_coredns(root);
         }
         let mut seen = compare_with_baseline(&**system, observer, self.baseline, &results);
+        // The agent replaces the containers from before a step back, also when the clock is right again by then.
+        if observer.has_met_clock_step {
+            *canary = None;
+        }
         if canary.take_if(|pod| pod.has_restarted(root)).is_some() {
             let message = "a container from before the swap was restarted".to_owned();
             seen.crashes.push(Crash { program: "containerd".to_owned(), count: MAX_CRASHES, message });

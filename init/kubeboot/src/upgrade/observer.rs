@@ -45,6 +45,8 @@ pub struct TrialObserver {
     pub lacks_room: bool,
     /// Whether the API server had no Node of this machine, at the last observation.
     pub lacks_node: bool,
+    /// Whether a step of the clock has disturbed any observation so far.
+    pub has_met_clock_step: bool,
     /// Whether a ready pod fails its check if it has just restarted again.
     pub distrusts_crashing_pods: bool,
     has_admin_api_answered: bool,
@@ -68,6 +70,7 @@ impl TrialObserver {
             needed_room: 2,
             lacks_room: false,
             lacks_node: false,
+            has_met_clock_step: false,
             distrusts_crashing_pods: false,
             has_admin_api_answered: false,
             boot_check: None,

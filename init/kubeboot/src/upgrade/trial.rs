@@ -174,6 +174,7 @@ pub fn watch_trial(
         let problem = seen.describe_problem();
         let noticed = seen.disturbance.take();
         seen.disturbance = problem.as_ref().and_then(|_| system.find_disturbance(&observer).or(noticed));
+        observer.has_met_clock_step |= matches!(seen.disturbance, Some(Disturbance::ClockSet(_)));
         if let Some(outcome) = trial.judge(system.now() - start, &seen) {
             return Some(outcome);
         }

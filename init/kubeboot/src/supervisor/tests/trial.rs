@@ -101,6 +101,14 @@ fn crashes_condemn_the_release_before_the_timeout() {
 }
 
 #[test]
+fn container_that_is_replaced_after_a_clock_step_condemns_nothing() {
+    let step = Fault::Surroundings(Disturbance::ClockSet(3600));
+    let node =
+        upgrade(LIVE, move |at| at.is_new.then(|| if at.second < 10 { step.clone() } else { Fault::PodsRestarted }));
+    assert_outcome(&node, "trial committed", "passed after 10.0 s, and kept passing for 60 s");
+}
+
+#[test]
 fn verdict_has_a_typed_cause() {
     for (fault, cause) in [
         (Fault::Check("dns"), FailureCause::Timeout { check: Some(CheckId::Dns) }),
