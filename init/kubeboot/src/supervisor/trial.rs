@@ -13,7 +13,7 @@ use crate::cluster::maintenance;
 use crate::cluster::node_removal::RemovalStepError;
 use crate::node::ThisNode;
 use crate::release::{release_mount, slot_table, staging};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Supervisor, swap};
 use crate::sys::clock;
 use crate::sys::error::{Context, HostError};
 use crate::upgrade::observer::TrialObserver;
@@ -111,6 +111,10 @@ impl Supervisor {
             }
             check_surroundings(system.find_disturbance(observer))?;
             let _ = maintenance::uncordon_if_marked(&self.root);
+            // A return without a verdict has no comparison, which would have ended the tried release's CoreDNS.
+            if missed.is_some_and(|it| it.check == CheckId::program("coredns")) {
+                swap::restart_old_coredns(&self.root);
+            }
             missed.inspect(|it| self.announce(format!("the trial waits for {}: {}", it.check, it.observed)));
             Ok::<_, HostError>(true)
         })?;
