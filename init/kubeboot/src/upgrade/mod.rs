@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it observes processes and serves releases")]
 
 pub mod cluster;
+mod container_logs;
 pub mod ended_pods;
 pub mod observer;
 pub mod os_image;

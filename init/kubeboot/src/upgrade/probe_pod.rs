@@ -18,7 +18,7 @@ use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
 use crate::sys::tcp::check_port;
 use crate::sys::{clock, files, random};
-use crate::upgrade::observer::read_restart_count;
+use crate::upgrade::container_logs::read_restart_count;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this time, a pod that is not in the API is looked for on the node.
