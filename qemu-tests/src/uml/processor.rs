@@ -115,10 +115,7 @@ impl DemandBalancer {
     }
 
     /// Moves the machines by their demand since the last call.
-    ///
-    /// # Errors
-    /// The host refuses to move a process.
-    pub fn spread(&mut self) -> Result<()> {
+    fn spread(&mut self) -> Result<()> {
         let machines = MACHINES.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = std::mem::take(&mut self.demands);
         let mut loads: BTreeMap<Pid, u64> = machines.iter().map(|(kernel, load)| (*kernel, *load as u64)).collect();

@@ -37,12 +37,9 @@ pub(super) fn play_stories(
     let cluster = &Cluster::found(env)?;
     thread::scope(|scope| {
         let player = scope.spawn(inherit_deadline(|| play_on(cluster, stories)));
+        let _spreading = DemandBalancer::spread_until_dropped();
         // Machines end with the thread that has started them, so this one starts them all.
-        let mut balancer = DemandBalancer::default();
-        for turn in (0_u64..).take_while(|_| !player.is_finished()) {
-            if let Some(Err(error)) = turn.is_multiple_of(4).then(|| balancer.spread()) {
-                cluster.timeline.note(format!("the machines stay on their processors: {error:#}"));
-            }
+        while !player.is_finished() {
             if let Err(error) = cluster.play_firmware() {
                 cluster.timeline.note(format!("a machine does not start: {error:#}"));
             }
