@@ -133,6 +133,15 @@ fn lost_member_is_named_once_with_or_without_its_node_and_its_record() {
 }
 
 #[test]
+fn member_that_is_joining_is_not_called_unreachable() {
+    let mut etcd = EtcdReport::sample(&[Healthy, Healthy, Unreachable]);
+    (etcd.members[2].voter, etcd.members[2].name) = (false, String::new());
+    let status = ClusterObservation { etcd: Some(etcd), ..observe_healthy_cluster() }.judge(0);
+    assert_eq!(list_causes(&status), [Cause::EtcdMember]);
+    assert_says(&status, &["cp-3 is joining, and does not work yet. 2 of 2 voters work"]);
+}
+
+#[test]
 fn lost_quorum_stands_alone_and_the_mesh_gives_the_rows() {
     let cluster = ClusterObservation {
         etcd: Some(EtcdReport::sample(&[NoLeader, Unreachable, Unreachable])),

@@ -264,7 +264,11 @@ impl ClusterObservation {
             let (name, health) = (name_member(member, rows), member.health.describe());
             let answering = rows.get(&name).filter(|row| row.agent_answers == Some(true));
             let address = answering.and_then(|row| row.address).unwrap_or(member.address);
-            let observed = format!("etcd's member {name}: {health}. {healthy} of {voters} voters work{risk}");
+            let observed = if member.voter {
+                format!("etcd's member {name}: {health}. {healthy} of {voters} voters work{risk}")
+            } else {
+                format!("etcd's member {name} is joining, and does not work yet. {healthy} of {voters} voters work")
+            };
             ClusterFinding::new(Cause::EtcdMember, observed, advise_on_machine(&name, Some(address))).on_node(&name)
         };
         let judge_api = |problem: &String| {
