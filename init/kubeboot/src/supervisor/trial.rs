@@ -22,6 +22,8 @@ use crate::upgrade::trial::{Baseline, observe_baseline};
 
 /// A repeated trial is cancelled after this many timeouts, because it holds the lease and blocks reboots and restores.
 const MAX_VAIN_WAITS: u32 = 5;
+/// However short the timeout is, the waits outlast the five minutes in which a kubelet refuses pods after a full disk.
+const MIN_VAIN_SECONDS: u32 = 7 * 60;
 
 pub(super) const LEASE_LOST: &str = "this node no longer holds the cluster's upgrade lease";
 
@@ -40,8 +42,9 @@ impl Supervisor {
         if !self.may_take_turn(&observer.this_node, content).context(&waits)? {
             return self.record_event(release, SlotEvent::Cancel, LEASE_LOST).map(drop);
         }
+        let max_waits = MAX_VAIN_WAITS.max(MIN_VAIN_SECONDS.div_ceil(content.options.timeout.max(1)));
         let mut baseline = match self.observe_baseline(&mut observer, content, content.baseline.as_ref()) {
-            Err(error) if self.vain_waits >= MAX_VAIN_WAITS => {
+            Err(error) if self.vain_waits >= max_waits => {
                 self.vain_waits = 0;
                 return self.record_event(release, SlotEvent::Cancel, &error.to_string()).map(drop);
             }

@@ -200,6 +200,15 @@ fn repeated_trial_does_not_wait_for_ever() {
 }
 
 #[test]
+fn repeated_trial_with_a_short_timeout_outlasts_the_pressure_of_a_full_disk() {
+    let node = request(Role::Worker, LIVE.with_timeout(Some(45)));
+    // The committed release is back, and has been compared, after 90 s at most.
+    let refuse_pods = |at: &Moment| (6..90 + 300).contains(&at.second).then_some(Fault::Check("pod/addon"));
+    assert_eq!(node.supervise_through_waits(refuse_pods, 10), Ok(()));
+    assert_outcome(&node, "trial suspect pending trial committed", "");
+}
+
+#[test]
 fn power_cut_gives_no_verdict() {
     let node = upgrade(LIVE, |at| (at.second == 59).then_some(Fault::PowerCut));
     assert_outcome(&node, "trial pending trial committed", "");
