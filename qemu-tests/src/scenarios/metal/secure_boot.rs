@@ -112,7 +112,8 @@ impl SignedMachine {
 pub(super) fn check_upgrade(env: &mut TestEnvironment) -> Result<()> {
     let _dhcp = DhcpServer::start(&env.network, 0, &env.folder)?;
     let mut machine = SignedMachine::install(env)?;
-    machine.server.has_slow_clock = true;
+    // On one emulated processor, a control plane can take half an hour to become Ready, and it must do so twice.
+    (machine.server.cpus, machine.server.has_slow_clock) = (2, true);
     let (_tpm, mut running) = machine.start(env, "own")?;
     let (cache, file) = (Cache::open()?, env.folder.join("os.release"));
     let options = ImageOptions { version: 2, ..machine.options.clone() };

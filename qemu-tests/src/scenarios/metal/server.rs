@@ -60,6 +60,7 @@ pub(crate) struct Server {
     /// Whether the first card comes before the disk in the boot order.
     pub boots_from_network: bool,
     pub memory_mib: u32,
+    pub cpus: u32,
     pub has_slow_clock: bool,
     /// Further arguments for QEMU.
     pub devices: Vec<String>,
@@ -84,6 +85,7 @@ impl Server {
             cards: 1,
             boots_from_network: false,
             memory_mib: 2048,
+            cpus: 1,
             has_slow_clock: false,
             devices: Vec::new(),
         })
@@ -146,7 +148,7 @@ impl Server {
             boot_method: self.boot_method.clone(),
             accelerator,
             memory_mib: self.memory_mib,
-            cpus: 1,
+            cpus: self.cpus,
             kernel_parameters: self.parameters.clone(),
             credentials: self.credentials.clone(),
             network: NetworkBackend::None,
