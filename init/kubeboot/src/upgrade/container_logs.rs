@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use model::kubernetes::static_pods::POD_NAMES;
+use model::upgrade::crash_message::{SEARCHED_LINES, find_crash_message};
 use protocol::admin::redact::redact_line;
 
 use crate::sys::root::SystemRoot;
@@ -34,10 +35,12 @@ pub(super) fn read_restart_count(folder: &Path, boot_time: u64) -> Option<u32> {
     logs.iter().filter(is_from_this_boot).filter_map(|log| log.file_stem()?.to_str()?.parse().ok()).max()
 }
 
-/// Returns the last message in a container's log, without the time, the stream and the tag before it.
-pub(super) fn read_last_line(log: &Path) -> String {
-    let line = process::run_program("tail", &["--lines=1", &log.to_string_lossy()], TAIL_TIMEOUT).unwrap_or_default();
-    redact_line(line.trim().splitn(4, ' ').nth(3).unwrap_or("it left no message"))
+/// Returns why a container has ended, by its log, without the time, the stream and the tag before each line.
+pub(super) fn read_crash_message(log: &Path) -> String {
+    let length = format!("--lines={SEARCHED_LINES}");
+    let tail = process::run_program("tail", &[&length, &log.to_string_lossy()], TAIL_TIMEOUT).unwrap_or_default();
+    let lines = tail.lines().rev().filter_map(|line| line.splitn(4, ' ').nth(3));
+    redact_line(find_crash_message(lines).unwrap_or("it left no message"))
 }
 
 #[cfg(test)]
@@ -60,5 +63,13 @@ mod tests {
         assert_eq!(read_restart_count(folder.path(), 1000), None);
         write_log("4.log", 1010);
         assert_eq!(read_restart_count(folder.path(), 1000), Some(4));
+    }
+
+    #[test]
+    fn a_refused_flag_is_read_from_before_the_usage() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let lines = ["flag provided but not defined: -x", "Usage:", "    Run the proxy.", ""];
+        std::fs::write(&log, lines.map(|line| format!("2027-01-01T00:00:00Z stderr F {line}\n")).concat()).unwrap();
+        assert_eq!(read_crash_message(log.path()), lines[0]);
     }
 }

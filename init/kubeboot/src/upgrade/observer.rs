@@ -9,6 +9,7 @@ use model::kubernetes::kubelet;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::paths;
 use model::upgrade::checks::{ReleaseProcess, check_program, check_workloads, count_pods};
+use model::upgrade::crash_message::{SEARCHED_LINES, find_crash_message};
 use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::list_programs;
 use model::upgrade::trial::{Crash, MAX_CRASHES};
@@ -21,7 +22,7 @@ use crate::node::ThisNode;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, process, systemd};
-use crate::upgrade::container_logs::{list_log_folders, read_last_line, read_restart_count};
+use crate::upgrade::container_logs::{list_log_folders, read_crash_message, read_restart_count};
 use crate::upgrade::probe_pod::ProbePod;
 use crate::upgrade::processes::list_release_processes;
 use crate::upgrade::scheduled_pod::ScheduledPod;
@@ -182,7 +183,7 @@ impl TrialObserver {
             *known += count;
             // The kubelet deletes the previous log as soon as the next container has ended too.
             let logs = [restarts.saturating_sub(1), restarts].map(|count| folder.join(format!("{count}.log")));
-            let message = || read_last_line(logs.iter().find(|log| files::exists(log)).unwrap_or(&logs[1]));
+            let message = || read_crash_message(logs.iter().find(|log| files::exists(log)).unwrap_or(&logs[1]));
             crashes.extend((count > 0).then(|| Crash { program: program.to_owned(), count, message: message() }));
         }
         crashes
@@ -206,7 +207,7 @@ pub fn find_pod_limit(settings: &model::settings::Settings) -> usize {
     kubelet::compute_pod_limit(settings, std::thread::available_parallelism().map_or(1, usize::from))
 }
 
-/// Returns the last line that a service's program has logged at this boot.
+/// Returns why a service's program has ended, by what it has logged at this boot.
 pub fn read_last_message(unit: &str) -> String {
     // The journal often can't tell the unit of a process that ends at once, but it knows the name of the stream.
     let filter = if unit.starts_with("kubeboot-") {
@@ -214,6 +215,8 @@ pub fn read_last_message(unit: &str) -> String {
     } else {
         format!("--identifier={unit}")
     };
-    let arguments = ["--boot", "--quiet", "--output=cat", "--lines=1", &filter];
-    redact_line(process::run_program("journalctl", &arguments, PROGRAM_TIMEOUT).unwrap_or_default().trim())
+    let length = format!("--lines={SEARCHED_LINES}");
+    let arguments = ["--boot", "--quiet", "--output=cat", "--reverse", &length, &filter];
+    let output = process::run_program("journalctl", &arguments, PROGRAM_TIMEOUT).unwrap_or_default();
+    redact_line(find_crash_message(output.lines()).unwrap_or_default())
 }

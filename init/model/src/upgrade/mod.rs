@@ -12,6 +12,7 @@
 //! orders the machines.
 
 pub mod checks;
+pub mod crash_message;
 pub mod os_image;
 pub mod plan;
 pub mod readmission;

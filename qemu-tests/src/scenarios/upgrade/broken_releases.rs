@@ -58,7 +58,7 @@ const KUBEBOOT_FAULTS: [Fault; 5] = [
 ];
 
 const CONTROL_PLANE_FAULTS: [(Fault, &str); 3] = [
-    (fault("bin/coredns", UNKNOWN_FLAG, "dns"), "--hold=5"),
+    (fault("bin/coredns", UNKNOWN_FLAG, "not defined: -no-such-flag|check dns"), "--hold=5"),
     (fault("bin/kube-scheduler", HANG, "kube-scheduler"), "--hold=5"),
     (fault("bin/kube-apiserver", r#"$REAL "$@" & $BUSYBOX sleep 50; echo out of memory; exit 1"#, "api"), "--hold=60"),
 ];
