@@ -138,13 +138,15 @@ fn check_large_cluster(cluster: &mut UpgradeCluster) -> Result<()> {
     let founder = cluster.kubectl.get(&["node", &cluster.spec.name])?;
     let report = founder["metadata"]["annotations"]["kubeboot.local/upgrade"].as_str().context("no report")?;
     let report = report.replace(r#""is-control-plane":true"#, r#""is-control-plane":false"#);
+    // With the founder's port, metrics-server would ask the one real kubelet once for each node, and overload it.
+    let mut status = founder["status"].clone();
+    status["daemonEndpoints"]["kubeletEndpoint"]["Port"] = json!(9);
     let mut figures = Vec::new();
     for numbers in [1..50, 50..500] {
         for number in numbers.clone() {
             let name = format!("w-{number}");
             let metadata = json!({"name": name, "annotations": {"kubeboot.local/upgrade": report}});
-            let mut objects =
-                vec![json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": founder["status"]})];
+            let mut objects = vec![json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status})];
             let spec = json!({"nodeName": name, "containers": [{"name": "main", "image": "example.org/web:1"}]});
             let build_pod = |pod| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("{name}-{pod}")}, "spec": spec});
             objects.extend((0..PODS_PER_NODE).map(build_pod));
