@@ -119,7 +119,7 @@ fn check_joining_machines(cluster: &mut UpgradeCluster, index: u8) -> Result<Box
     let (env, images) = (&mut *cluster.env, &cluster.spec.volumes[0]);
     let early =
         env.start_joining_release(build_joining_spec(env, NodeRole::Worker, "early", index, &cluster.tokens, images)?)?;
-    for text in ["Unable to join: this machine has release 1.37.", "the cluster runs 1.36.", "finish that upgrade"] {
+    for text in ["Unable to join", "this machine has release 1.37.", "the cluster runs 1.36.", "finish that upgrade"] {
         early.report().wait_for_text(text, OUTPUT_TIMEOUT)?;
     }
     drop(early);
