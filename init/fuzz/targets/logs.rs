@@ -2,6 +2,7 @@
 //! Fuzzes what pods can choose on their node: the lines of their logs, and the names of their processes and groups.
 
 use model::kubernetes::pod_logs::{LogDecoder, MAX_LINE_LENGTH, group_files_by_run};
+use model::upgrade::crash_message::find_crash_message;
 use protocol::admin::machine_report::{Process, name_owner};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
@@ -12,6 +13,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     assert_eq!(whole, parts, "the result depends on where the file is cut");
     assert!(whole.iter().all(|line| line.text.len() <= MAX_LINE_LENGTH && !line.text.contains(&b'\n')));
     let text = String::from_utf8_lossy(data);
+    assert!(find_crash_message(text.lines()).is_none_or(|message| !message.contains('\n')));
     let names: Vec<String> = text.lines().map(str::to_owned).collect();
     assert!(group_files_by_run(&names).iter().all(|run| !run.is_empty()));
     let _ = Process::parse(&text, 4096, name_owner(&text, &names));

@@ -40,7 +40,7 @@ pub(super) fn read_crash_message(log: &Path) -> String {
     let length = format!("--lines={SEARCHED_LINES}");
     let tail = process::run_program("tail", &[&length, &log.to_string_lossy()], TAIL_TIMEOUT).unwrap_or_default();
     let lines = tail.lines().rev().filter_map(|line| line.splitn(4, ' ').nth(3));
-    redact_line(find_crash_message(lines).unwrap_or("it left no message"))
+    redact_line(find_crash_message(lines).as_deref().unwrap_or("it left no message"))
 }
 
 #[cfg(test)]
@@ -71,5 +71,14 @@ mod tests {
         let lines = ["flag provided but not defined: -x", "Usage:", "    Run the proxy.", ""];
         std::fs::write(&log, lines.map(|line| format!("2027-01-01T00:00:00Z stderr F {line}\n")).concat()).unwrap();
         assert_eq!(read_crash_message(log.path()), lines[0]);
+    }
+
+    #[test]
+    fn a_secret_in_a_json_record_is_redacted() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let record = r#"{"msg":"no access","error":"bad password=hunter2","password":"hunter3"}"#;
+        std::fs::write(&log, format!("2027-01-01T00:00:00Z stderr F {record}\n")).unwrap();
+        let message = read_crash_message(log.path());
+        assert!(message.starts_with("no access: bad password=") && !message.contains("hunter"), "{message}");
     }
 }

@@ -218,5 +218,5 @@ pub fn read_last_message(unit: &str) -> String {
     let length = format!("--lines={SEARCHED_LINES}");
     let arguments = ["--boot", "--quiet", "--output=cat", "--reverse", &length, &filter];
     let output = process::run_program("journalctl", &arguments, PROGRAM_TIMEOUT).unwrap_or_default();
-    redact_line(find_crash_message(output.lines()).unwrap_or_default())
+    redact_line(&find_crash_message(output.lines()).unwrap_or_default())
 }
