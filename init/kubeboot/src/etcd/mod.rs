@@ -10,7 +10,7 @@ mod joining;
 mod members;
 pub mod offline_backup;
 pub mod recovery;
-mod snapshot_stream;
+pub mod snapshot_stream;
 pub mod snapshots;
 pub mod upkeep;
 

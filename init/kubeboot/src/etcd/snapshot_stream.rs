@@ -16,13 +16,29 @@ use crate::etcd::{EtcdClient, format_client_url};
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::tcp::check_port;
-use crate::sys::wait;
+use crate::sys::{http, wait};
 
 /// How long a member that listens may take to answer.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message has 32 KiB of the database.
 const MAX_LINE_LENGTH: u64 = 4 << 20;
 const DIGEST_LENGTH: u64 = 32;
+
+/// The member has stopped sending, for this reason. Readers get it inside an [`io::Error`].
+#[derive(Debug, thiserror::Error)]
+#[error("etcd's snapshot ends early: {0}")]
+pub struct BrokenSnapshot(pub String);
+
+impl BrokenSnapshot {
+    /// Whether this is the cause of an error, however many operations wrap it.
+    pub fn is_cause_of(error: &HostError) -> bool {
+        match error {
+            HostError::Context { error, .. } | HostError::Advice { error, .. } => Self::is_cause_of(error),
+            HostError::Io(error) => error.get_ref().is_some_and(|inner| inner.is::<Self>()),
+            _ => false,
+        }
+    }
+}
 
 /// The bytes of a snapshot: the database, and then its SHA-256. Reading fails unless that digest is right.
 pub struct SnapshotStream {
@@ -81,19 +97,23 @@ api_types! {
 /// Returns the bytes of a `SnapshotResponse`, and how many of the database follow.
 fn read_message(lines: &mut dyn BufRead) -> io::Result<(Vec<u8>, u64)> {
     let mut line = Vec::new();
-    lines.take(MAX_LINE_LENGTH).read_until(b'\n', &mut line)?;
+    let break_off = |reason: &str| io::Error::other(BrokenSnapshot(reason.to_owned()));
+    let read = lines.take(MAX_LINE_LENGTH).read_until(b'\n', &mut line);
+    read.map_err(|error| break_off(&http::extract_cause(error).to_string()))?;
     let StreamMessage { result, error } = serde_json::from_slice(&line).unwrap_or_default();
-    let blob = result.blob.and_then(|blob| STANDARD.decode(blob).ok()).ok_or_else(|| {
-        let reason = error.message.as_deref().unwrap_or("no reason was given");
-        io::Error::other(format!("etcd's snapshot ends early: {reason}"))
-    })?;
+    let blob = result.blob.and_then(|blob| STANDARD.decode(blob).ok());
+    let blob = blob.ok_or_else(|| break_off(error.message.as_deref().unwrap_or("no reason was given")))?;
     Ok((blob, result.remaining_bytes.parse().unwrap_or_default()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+    use std::net::TcpListener;
+
     use serde_json::json;
 
+    use crate::etcd::backup::append_entry;
     use crate::etcd::snapshot_stream::*;
 
     fn read(messages: &[(&[u8], u64)]) -> io::Result<Vec<u8>> {
@@ -113,5 +133,25 @@ mod tests {
         assert!(read(&[(b"data", 4), (b"base", 0)]).unwrap_err().to_string().contains("ends early"));
         assert!(read(&[(b"data", 4), (b"bass", 0), (digest, 0)]).is_err());
         assert!(read(&[(b"data", 4), (b"", 4), (b"base", 0), (digest, 0)]).is_err());
+    }
+
+    #[test]
+    fn member_that_dies_while_it_sends_is_named() {
+        let member = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", member.local_addr().unwrap());
+        let server = std::thread::spawn(move || {
+            let (mut connection, _) = member.accept().unwrap();
+            BufReader::new(&connection).lines().find(|line| line.as_ref().unwrap().is_empty());
+            let message = json!({"result": {"blob": STANDARD.encode("data"), "remaining_bytes": "4"}});
+            writeln!(connection, "HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n{message}").unwrap();
+        });
+        let tls = http::configure_tls(rustls::RootCertStore::empty()).with_no_client_auth();
+        let response = http::configure_client(tls).build().unwrap().get(url).send().unwrap();
+        server.join().unwrap();
+        let stream = SnapshotStream::from_lines(Box::new(BufReader::new(response))).unwrap();
+        let error = append_entry(&mut tar::Builder::new(io::sink()), "a", stream.length, stream).unwrap_err();
+        let error = HostError::from(error).context("save");
+        assert!(error.to_string().starts_with("save: etcd's snapshot ends early: end of file"), "{error}");
+        assert!(BrokenSnapshot::is_cause_of(&error));
     }
 }

@@ -6,6 +6,7 @@ use protocol::admin::AbortError;
 
 use crate::api_client::ApiError;
 use crate::api_client::config_maps::find_blocking_webhook;
+use crate::etcd::snapshot_stream::BrokenSnapshot;
 use crate::sys::error::HostError;
 
 pub(super) enum MaintenanceError {
@@ -66,6 +67,10 @@ pub(super) fn explain_maintenance_failure(summary: &str, error: &HostError) -> C
         Some(ApiError::Unreachable { .. } | ApiError::ErrorResponse { status: 429 | 500.., .. }) => {
             "run the command again. If it fails again, see why: kubeboot --node CONTROL-PLANE status --cluster"
         }
+        _ if BrokenSnapshot::is_cause_of(error) => {
+            "run the command again, or on another control plane. To see why etcd has stopped, with the same --node: \
+             kubeboot status"
+        }
         _ => "remove the cause, and run the command again.",
     };
     explain_host_error(summary, error, fix)
@@ -82,5 +87,11 @@ mod tests {
         let report = explain_maintenance_failure("", &silence).report;
         assert!(report.fix[0].ends_with("status --cluster") && report.state == "Nothing was changed.", "{report:?}");
         assert!(!explain_maintenance_failure("", &HostError::Panic).report.fix[0].contains("status"));
+    }
+
+    #[test]
+    fn broken_snapshot_leads_to_another_control_plane() {
+        let error = std::io::Error::other(BrokenSnapshot("connection reset".into())).into();
+        assert!(explain_maintenance_failure("", &error).report.fix[0].contains("another control plane"));
     }
 }
