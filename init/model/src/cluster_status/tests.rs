@@ -133,6 +133,15 @@ fn lost_member_is_named_once_with_or_without_its_node_and_its_record() {
 }
 
 #[test]
+fn minority_with_a_leader_is_not_called_a_quorum() {
+    let etcd = Some(EtcdReport::sample(&[Healthy, Unreachable, Unreachable]));
+    let status = ClusterObservation { etcd, ..observe_healthy_cluster() }.judge(0);
+    assert_eq!(list_causes(&status), [Cause::EtcdMember; 2]);
+    assert_says(&status, &["1 of 3 voters work as seen from here, yet etcd has a leader"]);
+    assert!(!status.render().contains("the next loss"));
+}
+
+#[test]
 fn member_that_is_joining_is_not_called_unreachable() {
     let mut etcd = EtcdReport::sample(&[Healthy, Healthy, Unreachable]);
     (etcd.members[2].voter, etcd.members[2].name) = (false, String::new());

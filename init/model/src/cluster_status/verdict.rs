@@ -1,5 +1,6 @@
 //! From what a control plane has observed to the rows and the findings.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -259,7 +260,11 @@ impl ClusterObservation {
         let members = || self.etcd.iter().flat_map(|etcd| &etcd.members);
         let voters = members().filter(|member| member.voter).count();
         let healthy = members().filter(|member| member.voter && member.health == MemberHealth::Healthy).count();
-        let risk = if healthy <= voters / 2 + 1 { ", so the next loss ends the quorum" } else { "" };
+        let risk = match healthy.cmp(&(voters / 2 + 1)) {
+            Ordering::Less => " as seen from here, yet etcd has a leader. So others work too, or the quorum is ending",
+            Ordering::Equal => ", so the next loss ends the quorum",
+            Ordering::Greater => "",
+        };
         let judge_member = |member: &MemberReport| {
             let (name, health) = (name_member(member, rows), member.health.describe());
             let answering = rows.get(&name).filter(|row| row.agent_answers == Some(true));
