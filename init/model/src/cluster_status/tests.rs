@@ -152,17 +152,29 @@ fn member_that_is_joining_is_not_called_unreachable() {
 
 #[test]
 fn lost_quorum_stands_alone_and_the_mesh_gives_the_rows() {
-    let cluster = ClusterObservation {
+    let mut cluster = ClusterObservation {
         etcd: Some(EtcdReport::sample(&[NoLeader, Unreachable, Unreachable])),
         mesh: observe_healthy_cluster().mesh,
         api_problem: Some("timed out".to_owned()),
         ..ClusterObservation::default()
     };
+    (cluster.mesh[1].agent_answers, cluster.mesh[2].agent_answers) = (Some(false), Some(false));
     let status = cluster.judge(0);
     assert_eq!((list_causes(&status), status.nodes.len()), (vec![Cause::Quorum], 4));
     assert_says(&status, &["cp-2, cp-3", RECOVERY_ADVICE]);
     let with_quorum = ClusterObservation { etcd: Some(EtcdReport::sample(&[Healthy; 3])), ..cluster };
     assert_eq!(list_causes(&with_quorum.judge(0)), [Cause::Api]);
+}
+
+#[test]
+fn lost_quorum_leads_to_a_running_machine_whose_etcd_is_down() {
+    let etcd = Some(EtcdReport::sample(&[NoLeader, Unreachable, Unreachable]));
+    let mut cluster = ClusterObservation { etcd, nodes: None, ..observe_healthy_cluster() };
+    cluster.mesh[1].address = Some(build_address(1));
+    cluster.mesh[2].agent_answers = Some(false);
+    let status = cluster.judge(0);
+    assert_eq!(list_causes(&status), [Cause::Quorum, Cause::EtcdMember]);
+    assert_says(&status, &["cp-2 is alive in the mesh", "before any recovery: kubeboot --node 192.0.2.2 status"]);
 }
 
 #[test]

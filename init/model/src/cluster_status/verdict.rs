@@ -251,11 +251,14 @@ impl ClusterObservation {
         rows
     }
 
-    /// A lost quorum explains both the members and the API, so it stands alone.
+    /// A lost quorum explains both the members and the API. It does not explain a silent member on a running machine.
     fn judge_control_planes(&self, rows: &BTreeMap<String, MachineRow>) -> Vec<ClusterFinding> {
         if let Some(outage) = self.etcd.as_ref().and_then(EtcdReport::describe_outage) {
             let (problem, fix) = split_fix(&outage, "see: kubeboot etcd members");
-            return vec![ClusterFinding::new(Cause::Quorum, problem, fix)];
+            let without_quorum = self.etcd.iter().filter(|etcd| etcd.has_lost_quorum());
+            let silent = without_quorum.flat_map(EtcdReport::list_silent_members);
+            let running = silent.filter_map(|member| judge_silent_member(rows.get(&name_member(member, rows))?));
+            return [ClusterFinding::new(Cause::Quorum, problem, fix)].into_iter().chain(running).collect();
         }
         let members = || self.etcd.iter().flat_map(|etcd| &etcd.members);
         let voters = members().filter(|member| member.voter).count();
@@ -307,6 +310,13 @@ impl ClusterObservation {
 fn name_member(member: &MemberReport, rows: &BTreeMap<String, MachineRow>) -> String {
     let row = rows.values().find(|row| member.name.is_empty() && row.address == Some(member.address));
     row.map_or_else(|| member.display_name(), |row| row.name.clone())
+}
+
+/// Without a quorum, no node reports its checks. Its own fix may bring the quorum back, without a recovery's loss.
+fn judge_silent_member(row: &MachineRow) -> Option<ClusterFinding> {
+    let observed = format!("{} is alive in the mesh, but its member of etcd is unreachable", row.name);
+    let fix = format!("see why, before any recovery: {}", format_node_command(row.address, "status"));
+    (row.agent_answers == Some(true)).then(|| ClusterFinding::new(Cause::EtcdMember, observed, fix).on_node(&row.name))
 }
 
 /// Splits a sentence for people from the fix at its end, if it has one.

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::console_text::table::render_table;
 
 /// The fix for a lost quorum.
-pub const RECOVERY_ADVICE: &str = "switch on the other control planes, or mend their network. If they are lost: \
-    kubeboot --node SURVIVOR etcd recover";
+pub const RECOVERY_ADVICE: &str = "switch on the other control planes, or mend their network. If one of them runs, \
+    see why its etcd does not: kubeboot --node ADDRESS status. If they are lost: kubeboot --node SURVIVOR etcd recover";
 /// The fix for a control plane without which etcd has gone on.
 pub const REJOIN_ADVICE: &str = "let it join etcd again, which keeps its volumes: kubeboot --node ADDRESS etcd rejoin";
 /// What is wrong with such a control plane.
@@ -116,13 +116,17 @@ impl EtcdReport {
         self.members.iter().filter(|member| member.voter && member.health != MemberHealth::Healthy)
     }
 
+    /// Lists the voters whose etcd does not run, or can't be reached.
+    pub fn list_silent_members(&self) -> impl Iterator<Item = &MemberReport> {
+        self.list_lost_members().filter(|member| member.health == MemberHealth::Unreachable)
+    }
+
     /// Says in one line, with the fix, why this control plane can't use etcd. Returns none if it has a quorum.
     pub fn describe_outage(&self) -> Option<String> {
         if !self.has_lost_quorum() {
             return self.left_out.then(|| format!("{LEFT_OUT_PROBLEM}. Fix: {REJOIN_ADVICE}"));
         }
-        let silent = self.list_lost_members().filter(|member| member.health == MemberHealth::Unreachable);
-        let silent = match silent.map(MemberReport::display_name).collect::<Vec<_>>().join(", ") {
+        let silent = match self.list_silent_members().map(MemberReport::display_name).collect::<Vec<_>>().join(", ") {
             names if names.is_empty() => names,
             names => format!(": no answer from {names}"),
         };

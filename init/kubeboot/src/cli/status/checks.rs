@@ -103,7 +103,8 @@ fn run_health_checks(root: &SystemRoot, this_node: &ThisNode, observer: &mut Hea
         members.or_else(|| thread?.join().ok())
     });
     let checks = health::evaluate_checks(observer.expected(), observer.observed());
-    let quorum = members.and_then(|members| check_quorum(members, health::passes(&checks, &CheckId::Etcd)));
+    let is_member_ready = health::passes(&checks, &CheckId::Etcd);
+    let quorum = members.and_then(|members| check_quorum(members, &this_node.node.name, is_member_ready));
     quorum.map(|outcome| HealthCheckResult::new(CheckId::Quorum, outcome)).into_iter().chain(checks).collect()
 }
 
