@@ -75,8 +75,8 @@ fn silent_member_is_switched_on_asked_or_removed_by_its_power() {
 fn quorum_is_recovered_only_if_it_can_not_return() {
     let lead = judge_members([MemberHealth::NoLeader, MemberHealth::Unreachable, MemberHealth::Unreachable], true);
     assert_eq!(list_actions(&lead, &[On, Lost, Lost], false), ["kubeboot --node cp-1 etcd recover"]);
-    assert_eq!(list_actions(&lead, &[On, Lost, Off], true), ["switch on cp-3"]);
-    assert!(list_actions(&lead, &[On, Lost, On], true).is_empty());
+    assert_eq!(list_actions(&lead, &[On, Lost, Off], true), ["switch on cp-3", "kubeboot --node cp-1 status"]);
+    assert_eq!(list_actions(&lead, &[On, Lost, On], true), ["kubeboot --node cp-1 status"]);
 }
 
 #[test]
@@ -85,8 +85,9 @@ fn machine_that_joins_or_leaves_neither_prevents_nor_gets_the_recovery() {
     let (mut joining, mut leaving) = (build_machines(&[On, Lost, On]), build_machines(&[On, Lost, On]));
     joining[2].is_new = true;
     leaving[0].is_being_removed = true;
-    assert_eq!(list_actions_among(&lead, &joining, true), ["kubeboot --node cp-1 etcd recover"]);
-    assert_eq!(list_actions_among(&lead, &leaving, true), ["kubeboot --node cp-3 etcd recover"]);
+    let look = "kubeboot --node cp-1 status";
+    assert_eq!(list_actions_among(&lead, &joining, true), [look, "kubeboot --node cp-1 etcd recover"]);
+    assert_eq!(list_actions_among(&lead, &leaving, true), [look, "kubeboot --node cp-3 etcd recover"]);
     assert!(list_actions_among(&lead, &joining, false).is_empty());
 }
 
