@@ -9,6 +9,7 @@ pub mod containerd;
 pub mod encryption;
 pub mod firewall;
 pub mod kubeconfig;
+pub mod kubeconfig_merge;
 pub mod kubelet;
 pub mod network;
 pub mod pod_logs;

@@ -8,7 +8,7 @@ use crate::certificates::UnixSeconds;
 use crate::release::manifest::Digest;
 use crate::release::signature::{KeyId, SignatureError};
 use crate::release::timestamp::Timestamp;
-use crate::release::{ReleaseKeys, TargetVersion};
+use crate::release::{ReleaseKeys, ReleaseVersion, TargetVersion};
 
 pub const INDEX_FILE: &str = "index.json";
 pub const INDEX_SIGNATURE_FILE: &str = "index.json.minisig";
@@ -19,7 +19,29 @@ pub const MAX_INDEX_LENGTH: u64 = 1 << 20;
 pub struct ChannelIndex {
     /// Limits how long a server can hide newer releases behind an old index.
     pub expires: Timestamp,
+    /// What nodes upgrade to. Older nodes read this list strictly, so nothing else belongs into it.
     pub files: Vec<ChannelEntry>,
+    /// Every file that `image/publish` has put into the folder.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub downloads: Vec<ChannelDownload>,
+}
+
+/// A file for people. Its fields are texts, so that a later publisher can add formats and platforms.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelDownload {
+    /// The name of the file in the folder.
+    pub name: String,
+    /// A format of `kubeboot image get`, or `release`, `upgrade`, `command`, `sbom`, `notices` or `sources`.
+    pub format: String,
+    /// The release, or the factory release of the OS image.
+    pub release: ReleaseVersion,
+    /// The version of the OS image, if the file belongs to one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platform: Option<String>,
+    pub length: u64,
+    pub sha256: Digest,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +83,14 @@ impl ChannelIndex {
         if now > index.expires.unix() { Err(ChannelIndexError::Expired(index.expires)) } else { Ok(index) }
     }
 
+    /// Returns the OS image in this format with the highest version, or with the version `os`.
+    pub fn find_image(&self, format: &str, platform: &str, os: Option<u32>) -> Option<&ChannelDownload> {
+        let matches = |it: &&ChannelDownload| {
+            it.format == format && it.platform.as_deref() == Some(platform) && (os.is_none() || it.os == os)
+        };
+        self.downloads.iter().filter(matches).max_by_key(|download| download.os)
+    }
+
     /// Returns the newest file whose version begins with `wanted`, such as `1.37` or `os`.
     pub fn find_newest(&self, wanted: &str, platform: &str) -> Option<&ChannelEntry> {
         let matches = |entry: &&ChannelEntry| {
@@ -92,7 +122,11 @@ mod tests {
             platform: platform.map(str::to_owned),
         };
         let files = [("1.37.10-1", None), ("1.37.1-9", None), ("os-2", Some("vm")), ("os-3", Some("metal"))];
-        ChannelIndex { expires: Timestamp::from_unix(100).unwrap(), files: files.map(entry).into() }
+        ChannelIndex {
+            expires: Timestamp::from_unix(100).unwrap(),
+            files: files.map(entry).into(),
+            downloads: Vec::new(),
+        }
     }
 
     #[test]
@@ -105,6 +139,24 @@ mod tests {
             assert_eq!(index.find_newest(wanted, "vm").map(|entry| entry.name.as_str()), expected);
         }
         assert!(!is_version_prefix("1") && !is_version_prefix("1.37.2-4.release"));
+    }
+
+    #[test]
+    fn image_is_chosen_by_format_platform_and_version() {
+        let download = |(format, platform, os): (&str, &str, u32)| ChannelDownload {
+            name: format!("{format}-{platform}-{os}"),
+            format: format.to_owned(),
+            release: "1.37.2-1".parse().unwrap(),
+            os: Some(os),
+            platform: Some(platform.to_owned()),
+            length: 1,
+            sha256: Digest([0; 32]),
+        };
+        let downloads = [("zst", "vm", 10), ("zst", "vm", 9), ("zst", "metal", 11), ("unknown", "vm", 12)];
+        let index = ChannelIndex { downloads: downloads.map(download).into(), ..build_index() };
+        let find = |format, os| index.find_image(format, "vm", os).map(|it| it.name.as_str());
+        assert_eq!([find("zst", None), find("zst", Some(9))], [Some("zst-vm-10"), Some("zst-vm-9")]);
+        assert_eq!([find("zst", Some(11)), find("iso", None)], [None; 2]);
     }
 
     #[test]

@@ -23,6 +23,7 @@
 
 pub mod channel;
 pub mod compatibility;
+pub mod distributor;
 pub mod manifest;
 mod read;
 pub mod signature;

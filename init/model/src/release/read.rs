@@ -122,6 +122,12 @@ impl ReleaseTail {
         Ok((manifest, Digest(Sha256::digest(signed).into())))
     }
 
+    /// Returns the manifest's bytes, as they are signed, and their offset in the file.
+    pub fn locate_manifest(&self) -> Result<(&[u8], u64), ReleaseReadError> {
+        let manifest = self.parse_trailer()?.manifest;
+        Ok((self.slice(manifest), manifest.offset))
+    }
+
     /// Returns the bytes after the image: from the hash tree to the end of the file.
     pub fn bytes_after_image(&self, release: &VerifiedRelease) -> &[u8] {
         let offset = release.manifest.verity.hash_offset;

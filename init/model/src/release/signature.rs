@@ -157,6 +157,13 @@ impl ReleaseKeys {
     }
 }
 
+/// Returns the bytes of a secret key that `minisign -G -W` has written. It has no password, and zeros in place of the
+/// checksum that the Rust library demands.
+pub fn decode_plain_secret_key(text: &str) -> Option<zeroize::Zeroizing<Vec<u8>>> {
+    let bytes = zeroize::Zeroizing::new(STANDARD.decode(text.lines().nth(1)?.trim()).ok()?);
+    (bytes.len() == 158 && bytes.starts_with(b"Ed\0\0B2") && bytes.ends_with(&[0; 32])).then_some(bytes)
+}
+
 /// Reads the id from a public key: two bytes of algorithm, eight of id (little-endian), then the key.
 fn parse_key_id(line: &str) -> Option<KeyId> {
     let bytes = STANDARD.decode(line).ok()?;

@@ -58,6 +58,16 @@ pub enum TrailerError {
 }
 
 impl Trailer {
+    /// Returns the end of a release file whose hash tree ends at `offset`: the manifest, its signature and the trailer.
+    #[must_use]
+    pub fn build_envelope(offset: u64, manifest: &[u8], signature: &str) -> Vec<u8> {
+        let trailer = Trailer {
+            manifest: Extent { offset, length: manifest.len() as u64 },
+            signature: Extent { offset: offset + manifest.len() as u64, length: signature.len() as u64 },
+        };
+        [manifest, signature.as_bytes(), &trailer.to_bytes()].concat()
+    }
+
     /// Parses the last [`TRAILER_LENGTH`] bytes of a file of this length.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ pub mod objects;
 pub mod private_key_file;
 pub mod redact;
 pub mod request;
+pub mod routing;
 pub mod ssh_agent;
 pub mod user;
 pub mod volumes;

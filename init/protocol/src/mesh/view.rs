@@ -1,5 +1,7 @@
 //! The mesh as one node sees it, for `kubeboot members`.
 
+use std::net::{IpAddr, SocketAddr};
+
 use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +67,24 @@ impl MeshView {
             silent: silent.map(str::to_owned),
             members,
         }
+    }
+
+    /// Returns the address of the member with this name. A replaced machine may still be listed beside its successor.
+    pub fn find_address(&self, name: &str) -> Option<IpAddr> {
+        let members = self.members.iter().filter(|member| member.name == name);
+        members.min_by_key(|member| (member.state != "alive", member.seconds))?.parse_address()
+    }
+
+    /// Lists the addresses of the control planes, also of those that are down.
+    pub fn list_control_planes(&self) -> Vec<IpAddr> {
+        let members = self.members.iter().filter(|member| member.role == "control-plane");
+        members.filter_map(MemberView::parse_address).collect()
+    }
+}
+
+impl MemberView {
+    fn parse_address(&self) -> Option<IpAddr> {
+        self.address.parse().map(|address: SocketAddr| address.ip()).or_else(|_| self.address.parse()).ok()
     }
 }
 
