@@ -11,6 +11,8 @@
 //!
 //! On a stick or from the network, the [`installer`] runs in their place, and writes the image to a disk.
 //!
+//! On an admin's computer, [`image`] fetches disks and installers, and [`local_cluster`] runs machines in QEMU.
+//!
 //! The [`server`] admits machines through [`enrolment`], and passes admins' requests to [`admin`]. A request for an
 //! upgrade only changes the slot table, from which the supervisor takes its orders. The [`api_client`] talks to API
 //! servers, on a worker through the [`balancer`]. [`sys`] wraps the operating system for all of them.
@@ -28,7 +30,9 @@ pub mod cluster;
 pub mod discovery;
 pub mod enrolment;
 pub mod etcd;
+pub mod image;
 pub mod installer;
+pub mod local_cluster;
 pub mod machine;
 pub mod mesh;
 pub mod node;

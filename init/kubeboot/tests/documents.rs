@@ -176,6 +176,12 @@ fn ports_are_documented_with_their_services() {
     }
 }
 
+const SETTINGS_FORMS: &str = "\
+On one line, commas separate the items of a *list*, and the `name=value` pairs of a *map*. For a *repeated* list, repeat the
+key instead. A *document* is a group of keys or a YAML text, and on the command line also `KEY.FIELD=VALUE`. A setting whose
+scope is the cluster counts as the founder was told.
+";
+
 /// Renders the part of `docs/settings.md` that comes from the table of keys.
 fn render_settings_document() -> String {
     let mut text = String::from(
@@ -188,30 +194,35 @@ fn render_settings_document() -> String {
          `kubeboot check` finds many values with which a program would exit, but [not all](cluster-settings.md).\n\
          `kubeboot.reset=ID` is not a setting: it [resets the machine](operations.md#starting-over).\n",
     );
+    let links: Vec<_> = KEYS.iter().map(|key| format!("[`{}`](#{})", key.name, make_anchor(key.name))).collect();
+    let _ = write!(
+        text,
+        "\n{SETTINGS_FORMS}\n{}\n",
+        links.chunks(4).map(|it| it.join(", ")).collect::<Vec<_>>().join(",\n")
+    );
     for key in KEYS {
         let form = match key.value_type {
-            ValueType::Text => "one value",
-            ValueType::TextOrList => "one value, or several: as a list, or separated by commas",
-            ValueType::List => "a list; on one line separated by commas",
-            ValueType::Lines => "a list; on the command line the key is repeated",
-            ValueType::Map => "a map; on one line `name=value`, separated by commas",
-            ValueType::MapOfLists => "a map of lists; on one line `name=value`, separated by commas",
-            ValueType::Pairs => "a map, or a list of `name=value`; on the command line the key is repeated",
-            ValueType::Document(_) => "a group of keys, or a YAML text; on the command line also `KEY.FIELD=VALUE`",
+            ValueType::Text => "",
+            ValueType::TextOrList => " (one value or a *list*)",
+            ValueType::List => " (a *list*)",
+            ValueType::Lines => " (a *repeated* list)",
+            ValueType::Map => " (a *map*)",
+            ValueType::MapOfLists => " (a *map* of lists)",
+            ValueType::Pairs => " (a *repeated* list, or a map)",
+            ValueType::Document(_) => " (a *document*)",
         };
         let scope = match key.scope {
-            Scope::Cluster => "the cluster, as its founder was told",
+            Scope::Cluster => "the cluster",
             Scope::Node => "each node",
             Scope::ControlPlane => "each control plane",
         };
         let example = match key.example {
             example if example.starts_with('(') => example.to_owned(),
-            example => format!("`kubeboot.{}={example}`", key.name),
+            example => format!("`{example}`"),
         };
         let _ = write!(
             text,
-            "\n## {}\n{}\n\n- expected: {}\n- form: {form}\n- default: {}\n- example: {example}\n\
-             - scope: {scope}\n- later change: {}\n",
+            "\n## {}\n{}\n\nValue: {}{form}. Example: {example}.\nDefault: {}. Scope: {scope}. Later change: {}.\n",
             key.name, key.doc, key.expected, key.default, key.effect
         );
     }
@@ -306,12 +317,24 @@ fn links_between_documents_have_a_target() {
 }
 
 #[test]
-fn readme_links_every_page() {
-    let (readme, folder) = (read_document("../README.md"), locate_document(""));
+fn summary_links_every_page_and_the_readme_the_summary() {
+    let (summary, folder) = (read_document("SUMMARY.md"), locate_document(""));
+    assert!(read_document("../README.md").contains("](docs/SUMMARY.md)"));
     for page in list_files(&folder).iter().filter(|path| path.extension().is_some_and(|end| end == "md")) {
         let name = page.strip_prefix(&folder).expect("a path below docs").display();
-        assert!(readme.contains(&format!("](docs/{name})")), "README.md has no link to docs/{name}");
+        assert!(page.ends_with("SUMMARY.md") || summary.contains(&format!("]({name})")), "SUMMARY.md lacks {name}");
     }
+}
+
+/// Counts as `wc -w` does: the README, and the pages that `SUMMARY.md` lists before those for contributors.
+#[test]
+fn manual_has_at_most_42000_words() {
+    let summary = read_document("SUMMARY.md");
+    let (manual, _) = summary.split_once("\n# For contributors\n").expect("a part for contributors");
+    let pages =
+        manual.split("](").skip(1).filter_map(|rest| rest.split(')').next()).chain(["SUMMARY.md", "../README.md"]);
+    let words: usize = pages.map(|page| read_document(page).split_whitespace().count()).sum();
+    assert!(words <= 42_000, "the manual has {words} words");
 }
 
 #[test]

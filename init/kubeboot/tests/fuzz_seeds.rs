@@ -53,7 +53,8 @@ declare_targets!(
     release,
     token,
     toml,
-    user_data
+    user_data,
+    workstation
 );
 
 /// Lists a folder of `init/fuzz`, sorted.

@@ -22,7 +22,7 @@ const ONLY_SENDER: &str = "The list of admins can't be read, so the backup is fo
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
-    kubeboot --node 10.0.0.10 backup -o cluster.tar.age\n\n\
+    kubeboot --node 10.0.0.10 backup --out cluster.tar.age\n\n\
     The backup has a snapshot of etcd and the cluster's keys, but not the data of pods' volumes. Every admin with the\n\
     file of an ssh-ed25519 or ssh-rsa key can decrypt it. To bring the cluster back:\n  \
     umask 077\n  \

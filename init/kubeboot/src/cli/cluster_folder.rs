@@ -74,7 +74,7 @@ pub(super) fn write_cluster(
     let text = format!(
         "{}\nGive each file to one machine, and keep them secret: they hold the tokens. cp-1 bootstraps the cluster,\n\
          and the others can join for 24 h after that. Then:\n  \
-         kubeboot --node {} --fingerprint {fingerprint} kubeconfig -o kubeconfig",
+         kubeboot context add NAME --node {} --fingerprint {fingerprint}\n  kubeboot kubeconfig --merge",
         machines.iter().map(|machine| locate(machine) + "\n").collect::<String>(),
         description.join.as_deref().unwrap_or("ADDRESS-OF-CP-1"),
     );

@@ -30,7 +30,7 @@ const AFTER_REJOIN: &str = "The machine reboots, and rejoins etcd. It keeps its 
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 etcd snapshot\n\n\
-    Snapshots stay on the control plane. To survive the loss of its disk: kubeboot backup -o FILE")]
+    Snapshots stay on the control plane. To survive the loss of its disk: kubeboot backup --out FILE")]
 pub struct Args {
     #[command(subcommand)]
     command: EtcdCommand,
@@ -85,6 +85,10 @@ enum EtcdCommand {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
+    let only_adds = matches!(args.command, EtcdCommand::Members | EtcdCommand::List | EtcdCommand::Snapshot);
+    if let Some(error) = target.require_one_machine().err().filter(|_| !only_adds) {
+        return output::finish_command("etcd", args.output, Err(error));
+    }
     let print_snapshots = |snapshots: Vec<Snapshot>| {
         let rows = snapshots.iter().map(|it| [it.name.clone(), format_time(it.time), format_size(it.bytes)]);
         print_result(args.output, &snapshots, &render_table(["NAME", "TAKEN", "SIZE"], rows))

@@ -25,7 +25,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    if target.node().is_some() {
+    if target.is_remote() {
         return inspect_node(
             target,
             Inspection::Machine { topic: args.topic, json: args.output == OutputFormat::Json },

@@ -2,11 +2,12 @@
 //! kubeconfig contains it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use model::certificates::{CertificateSpec, verification};
 use model::console_text::{self, ColorMode};
 use model::exit::{CommandError, Exit};
+use model::kubernetes::kubeconfig_merge::{EntryOwner, merge_cluster};
 use model::kubernetes::{API_PORT, kubeconfig};
 use model::settings::syntax::is_dns_name;
 use protocol::admin::AdminRequest;
@@ -14,10 +15,13 @@ use protocol::admin::request::Base64Bytes;
 use protocol::admin::user::IssuedCertificate;
 use zeroize::Zeroizing;
 
+use crate::admin::client::kubeconfig_file::{locate_kubeconfig, update_kubeconfig};
 use crate::cli::output::{ArgumentError, print_text};
-use crate::cli::target::Connection;
+use crate::cli::target::{Connection, Target};
 use crate::node::keys;
 use crate::sys::files;
+
+const KEY_IS_GONE: &str = "The certificate was issued; its key is gone, so nobody can use it.";
 
 /// The flag of the commands that create a kubeconfig.
 #[derive(Debug, Default, clap::Args)]
@@ -26,6 +30,13 @@ pub struct ServerArgs {
     /// NAT, that host with port 6443
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_server_url)]
     server: Option<String>,
+}
+
+impl ServerArgs {
+    /// Takes the port of a local cluster's API, unless the user has named a server.
+    pub fn or_forwarded_port(&self, target: &Target) -> ServerArgs {
+        ServerArgs { server: self.server.clone().or_else(|| target.used_context()?.cluster.api_server.clone()) }
+    }
 }
 
 fn parse_server_url(text: &str) -> Result<String, ArgumentError> {
@@ -96,9 +107,7 @@ pub fn request_kubeconfig(
 impl IssuedKubeconfig {
     /// Writes the kubeconfig to a file with mode 0600, or to standard output. Notes go to standard error.
     pub fn save(&self, out: Option<&Path>) -> Result<(), CommandError> {
-        for note in &self.issued.notes {
-            eprintln!("{}", console_text::format_note(note, ColorMode::Plain));
-        }
+        self.print_notes();
         let Some(path) = out else {
             eprintln!("{} until {}", self.issued.user, self.issued.expires);
             return print_text(&self.text);
@@ -106,8 +115,28 @@ impl IssuedKubeconfig {
         files::write_atomic(path, self.text.as_bytes(), 0o600).map_err(|error| {
             let reason = format!("{} can't be written: {error}", path.display());
             CommandError::new(Exit::Failure, "The kubeconfig was not saved", reason, "run it again, with another file.")
-                .with_state("The certificate was issued; its key is gone, so nobody can use it.")
+                .with_state(KEY_IS_GONE)
         })
+    }
+
+    /// Adds the cluster to a kubeconfig, by default to kubectl's own. Returns that file.
+    pub fn merge(&self, file: Option<&Path>, owner: EntryOwner<'_>) -> Result<PathBuf, CommandError> {
+        self.print_notes();
+        let merge = || {
+            let path = file.map_or_else(locate_kubeconfig, |file| Ok(file.to_owned()))?;
+            update_kubeconfig(&path, |text| merge_cluster(text, &self.text, owner).map(Some)).map(|()| path)
+        };
+        merge().map_err(|error| {
+            let fix = "give another --name if it is taken, or another file with --out.";
+            CommandError::new(Exit::Failure, "The kubeconfig was not merged", error, fix)
+                .with_state(format!("The file is unchanged. {KEY_IS_GONE}"))
+        })
+    }
+
+    fn print_notes(&self) {
+        for note in &self.issued.notes {
+            eprintln!("{}", console_text::format_note(note, ColorMode::Plain));
+        }
     }
 }
 

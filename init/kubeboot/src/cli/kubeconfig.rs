@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
+use model::contexts::parse_context_name;
 use model::exit::{CommandError, Exit};
+use model::kubernetes::kubeconfig_merge::{EntryOwner, format_context_name};
 use protocol::admin::{AdminRequest, user};
 use serde_json::json;
 
@@ -11,23 +13,29 @@ use crate::cli::target::{RequestScope, Target};
 use crate::cli::{OutputFormat, issued_kubeconfig, token};
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("file").args(["out", "merge"]).multiple(true))]
 #[command(after_help = "Examples:\n  \
-    kubeboot --node 10.0.0.10 kubeconfig -o kubeconfig\n  \
-    kubeboot --node 10.0.0.10 --fingerprint 0f3a…9c kubeconfig -o kubeconfig    the first time\n  \
-    kubeboot --node 10.0.0.10 kubeconfig > admin.conf\n\n\
+    kubeboot kubeconfig --merge\n  \
+    kubeboot --node 10.0.0.10 --fingerprint 0f3a…9c kubeconfig --out kubeconfig\n\n\
     The private key is created on this machine. The certificate gives full control of the cluster, and can't be revoked\n\
     before it expires.")]
 pub struct Args {
     /// The file to write, with mode 0600; an existing file is replaced. By default, standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: Option<PathBuf>,
+    /// Add the cluster to kubectl's own file, or to that of --out, as the current context kubeboot-NAME
+    #[arg(long)]
+    merge: bool,
+    /// With --merge: NAME [default: the context's name, or the beginning of the cluster's ID]
+    #[arg(long, requires = "merge", value_parser = parse_context_name)]
+    name: Option<String>,
     #[command(flatten)]
     server: issued_kubeconfig::ServerArgs,
     /// How long the certificate is valid: a number with s, m, h or d; at most 30d
     #[arg(long, default_value = "7d", value_parser = token::parse_lifetime)]
     ttl: u64,
     /// Output format
-    #[arg(long, value_enum, default_value_t, requires_if("json", "out"))]
+    #[arg(long, value_enum, default_value_t, requires_if("json", "file"))]
     output: OutputFormat,
 }
 
@@ -37,21 +45,28 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 
 fn create_kubeconfig(args: &Args, target: &Target) -> Result<(), CommandError> {
     let connection = target.connect(RequestScope::Cluster)?;
+    let cluster_id = connection.cluster().map(|cluster| cluster.id.clone()).unwrap_or_default();
     let request = |certificate_request| AdminRequest::Kubeconfig { certificate_request, ttl: args.ttl };
-    let kubeconfig =
-        issued_kubeconfig::request_kubeconfig(connection, &args.server, &user::describe_admin_csr(), request)?;
-    kubeconfig.save(args.out.as_deref())?;
-    let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(()) };
-    let issued = &kubeconfig.issued;
-    let text = format!(
-        "{path}: {} until {}, with a context for each address of the API ({})\n",
-        issued.user,
-        issued.expires,
-        issued.servers.len()
-    );
+    let server = args.server.or_forwarded_port(target);
+    let kubeconfig = issued_kubeconfig::request_kubeconfig(connection, &server, &user::describe_admin_csr(), request)?;
+    let context_name =
+        target.used_context().filter(|it| it.cluster.cluster_id == cluster_id).map(|it| it.name.as_str());
+    let name = args.name.as_deref().or(context_name).unwrap_or(cluster_id.get(..8).unwrap_or_default());
+    let path = if args.merge {
+        let owner = EntryOwner { name, cluster_id: &cluster_id, replaces_other_cluster: Some(name) == context_name };
+        Some(kubeconfig.merge(args.out.as_deref(), owner)?)
+    } else {
+        kubeconfig.save(args.out.as_deref()).map(|()| args.out.clone())?
+    };
+    let Some(path) = path.map(|path| path.display().to_string()) else { return Ok(()) };
+    let (issued, context) = (&kubeconfig.issued, args.merge.then(|| format_context_name(name)));
+    let contexts = match &context {
+        Some(context) => format!("as the current context {context}"),
+        None => format!("with a context for each address of the API ({})", issued.servers.len()),
+    };
     let answer = json!({
         "kubeconfig": path, "user": issued.user, "expires": issued.expires, "servers": issued.servers,
-        "notes": issued.notes,
+        "notes": issued.notes, "context": context,
     });
-    print_text_or_json(args.output, &answer, &text)
+    print_text_or_json(args.output, &answer, &format!("{path}: {} until {}, {contexts}\n", issued.user, issued.expires))
 }

@@ -28,7 +28,13 @@ pub struct Args {
     #[arg(long, short)]
     follow: bool,
     /// How many of the latest lines to show. With --since, the default is a million
-    #[arg(long, short = 'n', default_value_t = 200, default_value_if("since", ArgPredicate::IsPresent, "1000000"))]
+    #[arg(
+        long,
+        short = 'n',
+        visible_alias = "tail",
+        default_value_t = 200,
+        default_value_if("since", ArgPredicate::IsPresent, "1000000")
+    )]
     lines: u32,
     /// Show the kernel's messages
     #[arg(long, short, conflicts_with = "unit")]

@@ -6,10 +6,14 @@ mod address_dialog;
 mod admin;
 mod backup;
 mod check;
+mod cluster;
 mod cluster_folder;
 mod completion;
+mod context;
+pub mod conventions;
 mod etcd;
 mod guestinfo;
+mod image;
 mod init;
 mod inspect;
 mod inspection;
@@ -30,6 +34,7 @@ mod reset;
 mod retire;
 mod rollback;
 mod rollout;
+mod route;
 mod settings;
 mod status;
 mod support_bundle;
@@ -102,6 +107,13 @@ enum LocalCommand {
     /// Print VMware's guestinfo for the boot
     #[command(hide = true)]
     Guestinfo,
+    /// Run a cluster in virtual machines on this computer
+    Cluster(cluster::Args),
+    /// Connect the machines of a local cluster
+    #[command(hide = true)]
+    ClusterSwitch,
+    /// Download a disk image or an installer
+    Image(image::Args),
     /// Show what a boot would make of user-data and other settings, on any machine
     Check(check::Args),
     /// Bootstrap a cluster on this machine
@@ -146,6 +158,8 @@ enum LocalCommand {
 /// The commands that take `--node`.
 #[derive(Debug, Subcommand)]
 enum RemoteCommand {
+    /// Name clusters, and choose the one that commands go to
+    Context(context::Args),
     /// Show what this machine is and whether it is healthy
     Status(status::Args),
     /// Show the nodes in the cluster's mesh, and which of them answer
@@ -161,13 +175,13 @@ enum RemoteCommand {
     Addon(addon::Args),
     /// List local volumes, and adopt or delete a folder that has no PersistentVolume
     Volume(volume::Args),
-    /// List, inspect and verify releases
+    /// List, inspect, verify and sign releases
     Release(release::Args),
     /// Take, list and restore snapshots of etcd
     Etcd(etcd::Args),
     /// Save what a new machine needs to bring the cluster back, encrypted for the admins
     Backup(backup::Args),
-    /// Drain, reboot, shut down, fence or remove a node
+    /// List, drain, reboot, shut down, fence or remove nodes
     Node(node::Args),
     /// Create, list, inspect and revoke tokens
     Token(token::Args),
@@ -199,7 +213,8 @@ enum RemoteCommand {
 /// Returns whether a command, such as `token create`, can run on another machine, which `--node` names.
 fn supports_node_flag(command: &[&str]) -> bool {
     match command {
-        ["token", "generate" | "inspect"] | ["release", "inspect"] => false,
+        ["token", "generate" | "inspect"] | ["release", "inspect" | "sign"] => false,
+        ["context", "list" | "use" | "delete"] => false,
         [name, ..] => RemoteCommand::has_subcommand(name),
         [] => true,
     }
@@ -209,9 +224,10 @@ fn supports_node_flag(command: &[&str]) -> bool {
 fn works_on_any_system(command: &[&str]) -> bool {
     matches!(
         command,
-        ["check" | "version" | "completion" | "man"]
+        ["check" | "version" | "completion" | "man" | "cluster-switch"]
+            | ["context" | "cluster" | "image", ..]
             | ["token", "generate" | "inspect"]
-            | ["release", "inspect" | "verify"]
+            | ["release", "inspect" | "verify" | "sign"]
     )
 }
 
@@ -225,7 +241,8 @@ pub fn build_command() -> clap::Command {
         true => command,
         false => command.args(flags.iter().cloned()),
     };
-    CommandLine::command().mut_subcommands(|command| {
+    let root = conventions::group_commands(conventions::add_aliases(CommandLine::command()));
+    root.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
         let command = hide_flags(command, &[&name]);
         command.mut_subcommands(|subcommand| {
@@ -243,12 +260,16 @@ fn parse_arguments<T: Into<OsString> + Clone>(
     arguments: impl IntoIterator<Item = T>,
 ) -> Result<CommandLine, clap::Error> {
     let mut definition = build_command();
+    let arguments = conventions::expand_format_flag(arguments.into_iter().map(Into::into).collect());
     let matches = definition.try_get_matches_from_mut(arguments).map_err(correct_suggestion)?;
-    let command_line = CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))?;
+    let mut command_line = CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))?;
     let command = matches.subcommand().map(|(name, matches)| (name, matches.subcommand_name()));
     let path: Vec<&str> =
         command.into_iter().flat_map(|(name, subcommand)| [Some(name), subcommand]).flatten().collect();
-    let is_remote = command_line.target.node().is_some() && supports_node_flag(&path);
+    if supports_node_flag(&path) {
+        command_line.target.load_context();
+    }
+    let is_remote = command_line.target.is_remote() && supports_node_flag(&path);
     match command_line.target.first_flag() {
         Some(flag) if !supports_node_flag(&path) => {
             let text =
@@ -261,6 +282,10 @@ fn parse_arguments<T: Into<OsString> + Clone>(
                         the variable to reset this machine";
             Err(definition.error(ErrorKind::ArgumentConflict, text))
         }
+        flag if path == ["reset"] && flag != Some("--node") && is_remote => {
+            let text = "reset does not let a context choose the machine to erase. Name it with --node NAME";
+            Err(definition.error(ErrorKind::MissingRequiredArgument, text))
+        }
         // The user may believe that these commands change the other node.
         None if matches!(path[..], ["init" | "join"]) && command_line.target.node().is_some() => {
             let text = format!(
@@ -269,6 +294,7 @@ fn parse_arguments<T: Into<OsString> + Clone>(
             );
             Err(definition.error(ErrorKind::ArgumentConflict, text))
         }
+        Some("--identity" | "--context") if is_remote => Ok(command_line),
         Some(flag) if command_line.target.node().is_none() => {
             Err(definition.error(ErrorKind::MissingRequiredArgument, format!("{flag} needs a node: --node ADDR")))
         }
@@ -334,6 +360,7 @@ pub fn main() -> std::process::ExitCode {
         Command::Local(
             LocalCommand::Agent
             | LocalCommand::Balancer(_)
+            | LocalCommand::ClusterSwitch
             | LocalCommand::Health
             | LocalCommand::Images(_)
             | LocalCommand::Initrd(_)
@@ -356,7 +383,9 @@ pub fn main() -> std::process::ExitCode {
 }
 
 fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
+    let one_machine = &target.name_choice();
     match command {
+        RemoteCommand::Context(args) => context::run(&args, target),
         RemoteCommand::Status(args) => status::run(&args, target),
         RemoteCommand::Members(args) => members::run(&args, target),
         RemoteCommand::Upgrade(args) => upgrade::run(&args, target),
@@ -365,19 +394,19 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
         RemoteCommand::Addon(args) => addon::run(&args, target),
         RemoteCommand::Volume(args) => volume::run(&args, target),
         RemoteCommand::Release(args) => release::run(&args, target),
-        RemoteCommand::Etcd(args) => etcd::run(&args, target),
+        RemoteCommand::Etcd(args) => etcd::run(&args, one_machine),
         RemoteCommand::Backup(args) => backup::run(&args, target),
         RemoteCommand::Node(args) => node::run(&args, target),
         RemoteCommand::Token(args) => token::run(&args, target),
         RemoteCommand::Kubeconfig(args) => kubeconfig::run(&args, target),
         RemoteCommand::User(args) => user::run(&args, target),
         RemoteCommand::Admin(args) => admin::run(&args, target),
-        RemoteCommand::Logs(args) => logs::run(&args, target),
-        RemoteCommand::Inspect(args) => inspect::run(&args, target),
-        RemoteCommand::SupportBundle(args) => support_bundle::run(&args, target),
-        RemoteCommand::Preflight(args) => preflight::run(&args, target),
-        RemoteCommand::Plan(args) => plan::run(&args, target),
-        RemoteCommand::Timeline(args) => timeline::run(&args, target),
+        RemoteCommand::Logs(args) => logs::run(&args, one_machine),
+        RemoteCommand::Inspect(args) => inspect::run(&args, one_machine),
+        RemoteCommand::SupportBundle(args) => support_bundle::run(&args, one_machine),
+        RemoteCommand::Preflight(args) => preflight::run(&args, one_machine),
+        RemoteCommand::Plan(args) => plan::run(&args, one_machine),
+        RemoteCommand::Timeline(args) => timeline::run(&args, one_machine),
         RemoteCommand::RecoveryKey(args) => recovery_key::run(&args, target),
         RemoteCommand::Reset(args) => reset::run(&args, target),
     }
@@ -388,6 +417,9 @@ fn run_local_command(command: LocalCommand) -> Exit {
         LocalCommand::Boot => boot::run(),
         LocalCommand::Initrd(args) => initrd::run(&args),
         LocalCommand::Installer => crate::installer::run(),
+        LocalCommand::Cluster(args) => cluster::run(&args),
+        LocalCommand::ClusterSwitch => crate::local_cluster::switch::run(),
+        LocalCommand::Image(args) => image::run(&args),
         LocalCommand::Check(args) => check::run(&args),
         LocalCommand::Init(args) => init::run(&args),
         LocalCommand::Join(args) => join::run(&args),

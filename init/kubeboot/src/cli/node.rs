@@ -3,6 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 
 use model::console_text::replace_control_characters;
+use model::console_text::table::render_table;
 use model::exit::{CommandError, Exit};
 use model::node_removal::{RemovalProgress, build_report, describe_stranded_volumes, format_follow_up};
 use model::volumes::LocalVolume;
@@ -15,6 +16,7 @@ use crate::admin::client::output::LineSink;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_text_or_json, reject_input};
 use crate::cli::retire::{RetireArgs, retire_node};
+use crate::cli::status::cluster::fetch_cluster_status;
 use crate::cli::target::{RequestScope, Target};
 
 #[derive(Debug, clap::Args)]
@@ -27,6 +29,12 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
+    /// List the nodes with their addresses and versions
+    List {
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
     /// Cordon a node and move its pods away, within their disruption budgets
     #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 node drain w-7\n\n\
         The node stays cordoned until: kubectl uncordon. If its pods don't move in time, it is uncordoned at once.\n\
@@ -35,7 +43,7 @@ enum NodeCommand {
         /// The node's name, as shown by kubectl get nodes
         name: String,
         /// How long the pods may take to move
-        #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+        #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = output::parse_seconds_argument)]
         drain_timeout: u32,
         /// Output format
         #[arg(long, short, value_enum, default_value_t)]
@@ -108,14 +116,19 @@ struct RemoveArgs {
     /// Don't move the node's pods: they end with the node
     #[arg(long)]
     without_drain: bool,
-    /// How long the pods may take to move, in seconds
-    #[arg(long, value_name = "SECONDS")]
-    #[arg(default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=MAX_DRAIN_TIMEOUT),
-        conflicts_with = "without_drain")]
+    /// How long the pods may take to move
+    #[arg(long, value_name = "SECONDS", value_parser = parse_removal_timeout)]
+    #[arg(default_value_t = 300, conflicts_with = "without_drain")]
     drain_timeout: u64,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+}
+
+fn parse_removal_timeout(text: &str) -> Result<u64, String> {
+    let seconds = output::parse_seconds_argument(text)?.into();
+    let is_allowed = (1..=MAX_DRAIN_TIMEOUT).contains(&seconds);
+    is_allowed.then_some(seconds).ok_or(format!("expected 1 to {MAX_DRAIN_TIMEOUT} seconds"))
 }
 
 #[derive(Debug, clap::Args)]
@@ -151,6 +164,7 @@ impl DrainArgs {
 
 pub fn run(args: &Args, target: &Target) -> Exit {
     match &args.command {
+        NodeCommand::List { output } => output::finish_command("node list", *output, list_nodes(*output, target)),
         NodeCommand::Drain { name, drain_timeout, output } => {
             let drain = DrainArgs { without_drain: false, drain_timeout: *drain_timeout };
             maintain_node(
@@ -161,10 +175,13 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         }
         NodeCommand::Reboot(args) => maintain_node(NodeAction::Reboot, args, target),
         NodeCommand::Shutdown(args) => maintain_node(NodeAction::Shutdown, args, target),
-        NodeCommand::Remove(args) => output::finish_command("node remove", args.output, remove_node(args, target)),
+        NodeCommand::Remove(args) => {
+            output::finish_command("node remove", args.output, remove_node(args, &target.avoid_node(&args.name)))
+        }
         NodeCommand::Retire { removal, retirement } => {
             let remove = |remover: &Target| remove_node(removal, remover);
-            let result = retire_node(&removal.name, retirement, target, removal.output, remove);
+            let result =
+                retire_node(&removal.name, retirement, &target.avoid_node(&removal.name), removal.output, remove);
             output::finish_command("node retire", removal.output, result)
         }
         NodeCommand::Fence { name, output } => {
@@ -174,6 +191,23 @@ pub fn run(args: &Args, target: &Target) -> Exit {
             output::finish_command("node free-name", *output, free_node_name(name, *output, target))
         }
     }
+}
+
+fn list_nodes(output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {
+    let nodes = fetch_cluster_status(target)?.nodes;
+    let or_unknown = |cell: Option<String>| cell.unwrap_or_else(|| "?".to_owned());
+    let rows = nodes.iter().map(|node| {
+        [
+            node.name.clone(),
+            if node.is_control_plane { "control-plane" } else { "worker" }.to_owned(),
+            or_unknown(node.address.map(|address| address.to_string())),
+            format!("{}{}", node.state, if node.is_cordoned { ",cordoned" } else { "" }),
+            or_unknown(node.release.map(|release| release.to_string())),
+            or_unknown(node.os_image.map(|image| image.to_string())),
+        ]
+    });
+    let text = render_table(["NODE", "ROLE", "ADDRESS", "STATE", "RELEASE", "OS"], rows);
+    output::print_result(output, &nodes, &text).map(|()| Exit::Success)
 }
 
 fn maintain_node(action: NodeAction, args: &StopArgs, target: &Target) -> Exit {

@@ -30,7 +30,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    if target.node().is_some() {
+    if target.is_remote() {
         return inspect_node(target, Inspection::Plan { json: args.output == OutputFormat::Json });
     }
     output::finish_command("plan", args.output, print_plan(args.output))

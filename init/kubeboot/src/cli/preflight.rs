@@ -31,7 +31,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    if target.node().is_some() {
+    if target.is_remote() {
         return inspect_node(
             target,
             Inspection::Preflight { role: args.role, json: args.output == OutputFormat::Json },

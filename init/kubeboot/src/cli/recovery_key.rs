@@ -24,7 +24,10 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    if target.node().is_some() {
+    if let Err(error) = target.require_one_machine() {
+        return finish_command("recovery-key", args.output, Err(error));
+    }
+    if target.is_remote() {
         return inspect_node(target, Inspection::RecoveryKey { json: args.output == OutputFormat::Json });
     }
     finish_command("recovery-key", args.output, print_key(args.output))

@@ -1,4 +1,4 @@
-//! `kubeboot release`: lists a machine's releases, inspects or verifies release files, and adds signing keys.
+//! `kubeboot release`: lists a machine's releases, inspects, verifies or signs release files, and adds signing keys.
 
 use std::path::{Path, PathBuf};
 
@@ -7,16 +7,23 @@ use model::cluster_upgrade::commands::UpgradeCommand;
 use model::exit::{CommandError, Exit};
 use model::health::HealthCheckResult;
 use model::paths;
+use model::release::signature::KeyId;
 use model::release::{ReleaseKeys, ReleaseReadError};
+use model::settings::redaction::redact_message;
 use model::upgrade::status::{ReleaseStatus, render_history, render_slots};
 use protocol::admin::maintenance::MaintenanceRequest;
 use serde_json::json;
 
+use crate::admin::client::output::AnswerWriter;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, print_result, reject_input};
+use crate::cli::output::{self, build_write_error, print_result, reject_input};
 use crate::cli::target::Target;
+use crate::image::channel::read_distributor;
+use crate::release::signing::ReleaseSigner;
 use crate::release::staging::{IncomingRelease, open_regular_file, read_tail};
 use crate::sources::read_public_key_file;
+use crate::sys::error::HostError;
+use crate::sys::files;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  kubeboot --node 10.0.0.11 release list")]
@@ -47,26 +54,49 @@ enum ReleaseCommand {
     Verify {
         /// A release file on this computer [default: the machine's slots]
         file: Option<PathBuf>,
-        /// The minisign public keys to trust, one per line [default: those of this machine's OS image]
+        /// The minisign public keys to trust, one per line [default: the distributor's, or this machine's]
         #[arg(long, value_name = "FILE", requires = "file")]
         keys: Option<PathBuf>,
     },
+    /// Approve a release or an OS image: verify it, and replace its signature with one of your own key
+    #[command(after_help = "Example:\n  \
+        kubeboot release sign kubeboot-1.37.2-2.release --key company.key --out approved.release")]
+    Sign(SignArgs),
     /// Let all nodes of the cluster trust further signing keys, as after the loss of the old ones
     #[command(after_help = "Example:\n  \
         kubeboot --node 10.0.0.10 release trust ~/.local/share/kubeboot/keys/release.pub\n\n\
-        Only a release that is built with --revoke-key ends the trust.")]
+        Only a release that is built or signed with --revoke-key ends the trust.")]
     Trust {
         /// The minisign public keys, one per line
         file: PathBuf,
     },
 }
 
+#[derive(Debug, clap::Args)]
+struct SignArgs {
+    /// A release file on this computer
+    file: PathBuf,
+    /// Your secret key, of minisign
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+    /// The public keys of the file's publisher [default: the distributor's]
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
+    /// A key that machines never trust again once they have committed this release; may be given several times
+    #[arg(long = "revoke-key", value_name = "ID", value_parser = |text: &str| KeyId::try_from(text.to_owned()))]
+    revoked_keys: Vec<KeyId>,
+    /// The file to write or replace
+    #[arg(long, value_name = "FILE")]
+    out: PathBuf,
+}
+
 pub fn run(args: &Args, target: &Target) -> Exit {
     let result = match &args.command {
-        ReleaseCommand::List => list_releases(args.output, target),
+        ReleaseCommand::List => list_releases(args.output, &target.name_choice()),
         ReleaseCommand::Trust { file } => read_keys(file, "No key was added").and_then(|keys| {
             steer_upgrade(target, Some(UpgradeCommand::TrustKeys(keys.into_keys())), false, args.output)
         }),
+        ReleaseCommand::Sign(sign) => sign_file(sign, args.output),
         ReleaseCommand::Inspect { file } => inspect_file(args.output, file),
         ReleaseCommand::Verify { file: Some(_), .. } if target.first_flag().is_some() => {
             let fix = "leave out --node. To ask whether a machine accepts a file: kubeboot upgrade FILE --plan";
@@ -124,9 +154,9 @@ fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError>
     print_result(output, &json!({"digest": digest, "manifest": manifest}), &text).map(|()| Exit::Success)
 }
 
-fn read_keys(file: &Path, summary: &str) -> Result<ReleaseKeys, CommandError> {
+pub(super) fn read_keys(file: &Path, summary: &str) -> Result<ReleaseKeys, CommandError> {
     let reject = |reason: String| {
-        let fix = "name a file with public keys; for release verify, with --keys. The builder writes its own to \
+        let fix = "name a file with public keys; to verify something, with --keys. The builder writes its own to \
             ~/.local/share/kubeboot/keys/release.pub.";
         reject_input(summary, format!("{}: {reason}", file.display()), fix)
     };
@@ -134,8 +164,43 @@ fn read_keys(file: &Path, summary: &str) -> Result<ReleaseKeys, CommandError> {
     ReleaseKeys::parse(&text).map_err(|error| reject(error.to_string()))
 }
 
+/// Returns the keys in `file`, or else those that are built into this program, or else those of this machine.
+fn choose_keys(file: Option<&Path>, summary: &str) -> Result<ReleaseKeys, CommandError> {
+    let built_in = read_distributor().filter(|_| file.is_none()).and_then(|it| ReleaseKeys::parse(&it.keys).ok());
+    built_in.map_or_else(|| read_keys(file.unwrap_or(Path::new(paths::RELEASE_KEYS)), summary), Ok)
+}
+
+fn sign_file(args: &SignArgs, output: OutputFormat) -> Result<Exit, CommandError> {
+    let (summary, name) = ("Nothing was signed", args.file.display());
+    let keys = choose_keys(args.keys.as_deref(), summary)?;
+    let verify = || {
+        let mut file = open_regular_file(&args.file)?;
+        IncomingRelease::open(&mut file, &keys)?.verify_blocks().map(|release| (file, release))
+    };
+    let (mut file, release) = verify().map_err(|error: ReleaseReadError| {
+        let fix = "download the file again, or give its publisher's keys with --keys.";
+        CommandError::new(Exit::Rejected, summary, format!("{name}: {error}"), fix)
+    })?;
+    let signer =
+        read_public_key_file(&args.key).map_err(HostError::from).and_then(|text| ReleaseSigner::load(&text, &args.key));
+    let signer = signer.map_err(|error| {
+        let reason = format!("{}: {error}", redact_message(&args.key.to_string_lossy()));
+        reject_input(summary, reason, "give --key the file of a secret key. To create one: minisign -G")
+    })?;
+    let write_error = |error| build_write_error(summary, &args.out, error);
+    let mut signed = AnswerWriter::create_file(&args.out).map_err(write_error)?;
+    signer
+        .sign_release(&mut file, &args.revoked_keys, signed.writer())
+        .map_err(|error| CommandError::new(Exit::Failure, summary, error, "see to that, and run the command again."))?;
+    signed.commit().and_then(|()| files::set_mode(&args.out, 0o644)).map_err(write_error)?;
+    let (out, version, key) = (args.out.to_string_lossy(), release.manifest.target_version(), signer.public.id());
+    let text = format!("{out}: {version}, signed by the key {key} instead of {}", release.key);
+    print_result(output, &json!({"file": out, "version": version, "key": key, "replaced-key": release.key}), &text)?;
+    Ok(Exit::Success)
+}
+
 fn verify_file(path: &Path, keys: Option<&Path>) -> Result<HealthCheckResult, CommandError> {
-    let keys = read_keys(keys.unwrap_or(Path::new(paths::RELEASE_KEYS)), "Nothing was verified")?;
+    let keys = choose_keys(keys, "Nothing was verified")?;
     let verify = || IncomingRelease::open(&mut open_regular_file(path)?, &keys)?.verify_blocks();
     let result =
         verify().map(|release| format!("release {}, signed by the key {}", release.manifest.version, release.key));

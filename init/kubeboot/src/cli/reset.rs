@@ -68,7 +68,10 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
         let role = if node.control_plane { "control plane" } else { "worker" };
         format!("The {role} {}", replace_control_characters(&node.name))
     });
-    let command = target.node().map_or("kubeboot reset".to_owned(), |node| format!("kubeboot --node {node} reset"));
+    // The current context may have another machine of this name.
+    let context = target.used_context().map(|context| format!("--context {} ", context.name)).unwrap_or_default();
+    let command =
+        target.node().map_or("kubeboot reset".to_owned(), |node| format!("kubeboot {context}--node {node} reset"));
     let keep_volumes = args.keep_volumes;
     let volumes = if args.cancel { None } else { announce_volumes(node.as_ref(), keep_volumes)? };
     let announced = if args.cancel { None } else { announce_departure(node.as_ref()) };

@@ -14,12 +14,11 @@ use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::mesh::view::MeshView;
 use serde_json::json;
 
-use crate::admin::client::known_clusters;
 use crate::cli::OutputFormat;
 use crate::cli::output::{print_result, reject_input};
 use crate::cli::target::{RequestScope, Target};
-use crate::sys::error::{Context, HostError};
-use crate::sys::files;
+use crate::sys::error::HostError;
+use crate::sys::user_folders::{UserFolder, create_and_lock};
 
 /// How long the command waits for others of its kind, each of which may drain a node.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
@@ -68,13 +67,8 @@ pub(super) fn retire_node(
 /// OpenTofu destroys resources at the same time, and two control planes must not remove each other. So the commands of
 /// one user take turns, until the returned value is dropped.
 fn await_turn() -> Result<impl Sized, HostError> {
-    let folder = known_clusters::locate_file()?.with_file_name("retire.lock");
-    let parents: Vec<_> =
-        folder.ancestors().take_while(|path| path.file_name().is_some() && !files::exists(path)).collect();
-    let created = parents.into_iter().rev().try_for_each(|path| files::create_directory(path, 0o700));
-    created
-        .and_then(|()| files::lock_directory(&folder, TURN_TIMEOUT))
-        .context(format!("can't lock {}", folder.display()))
+    let folder = UserFolder::Config.locate()?.join("retire.lock");
+    create_and_lock(&folder, TURN_TIMEOUT)
 }
 
 /// Finds a control plane with a quorum that is not the node itself. The given addresses come first, because those that

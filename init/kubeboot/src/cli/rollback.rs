@@ -46,6 +46,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 }
 
 fn roll_back_machine(args: &Args, target: &Target) -> Result<(), CommandError> {
+    target.require_one_machine()?;
     let status: ReleaseStatus = target.call(MaintenanceRequest::Rollback { reboot: args.reboot, force: args.force })?;
     let request = status.table.history.last();
     if !args.wait {

@@ -136,6 +136,7 @@ fn run_command(command: &SettingsCommand, target: &Target, output: OutputFormat)
 }
 
 fn roll_back_machine(target: &Target, output: OutputFormat) -> Result<(), CommandError> {
+    target.require_one_machine()?;
     let answer: Value = send_action(target, SettingsAction::RollbackLocal, "")?;
     let text = "The machine goes back to its previous settings, and the cluster's rollout stops at it.\n\
                 Next: kubeboot settings rollback, or apply a corrected text.";
@@ -148,6 +149,7 @@ fn correct_machine(
     unset: &[String],
     output: OutputFormat,
 ) -> Result<(), CommandError> {
+    target.require_one_machine()?;
     let correction = Correction { text: file.map(read_text).transpose()?.unwrap_or_default(), unset: unset.to_vec() };
     let upload = json!(correction).to_string();
     let answer: Value = send_action(target, SettingsAction::Correct { length: upload.len() as u64 }, &upload)?;

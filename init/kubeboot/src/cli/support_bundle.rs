@@ -4,16 +4,17 @@ use std::path::{Path, PathBuf};
 
 use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
+use serde_json::json;
 
 use crate::admin::client::output::AnswerWriter;
 use crate::cli::OutputFormat;
-use crate::cli::output::{self, build_write_error, print_text};
+use crate::cli::output::{self, build_write_error, print_text_or_json};
 use crate::cli::target::{RequestScope, Target};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    kubeboot --node 10.0.0.10 support-bundle -o bundle.tar.gz\n  \
-    kubeboot support-bundle -o - | tar tz\n\n\
+    kubeboot --node 10.0.0.10 support-bundle --out bundle.tar.gz\n  \
+    kubeboot support-bundle --out - | tar tz\n\n\
     The bundle has records, the status, the journal, the logs of static pods and add-ons, and the cluster's view of its\n\
     nodes and pods. Files with keys are not read, and text that looks like a secret is removed. Check the bundle before\n\
     you share it all the same.")]
@@ -21,10 +22,13 @@ pub struct Args {
     /// The file to write, with mode 0600; `-` is standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
     out: PathBuf,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: OutputFormat,
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    output::finish_command("support-bundle", OutputFormat::Text, create_bundle(args, target))
+    output::finish_command("support-bundle", args.output, create_bundle(args, target))
 }
 
 fn create_bundle(args: &Args, target: &Target) -> Result<Exit, CommandError> {
@@ -36,6 +40,7 @@ fn create_bundle(args: &Args, target: &Target) -> Result<Exit, CommandError> {
     let mut file = AnswerWriter::create_file(&args.out).map_err(write_error)?;
     let exit = connection.stream(&AdminRequest::SupportBundle {}, &mut file)?;
     file.commit().map_err(write_error)?;
-    print_text(&format!("{}: check it before you share it\n", args.out.display()))?;
+    let name = args.out.to_string_lossy();
+    print_text_or_json(args.output, &json!({"file": name}), &format!("{name}: check it before you share it\n"))?;
     Ok(exit)
 }

@@ -1,9 +1,11 @@
-//! The machine that a command works on: this one, or another node that `--node` names.
+//! The machine that a command works on: this one, the node that `--node` names, or a control plane of a context.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use model::console_text::replace_control_characters;
+use model::contexts::ClusterContext;
 use model::exit::{CommandError, Exit};
 use model::newer_data::{ReadError, parse_json};
 use model::paths;
@@ -12,19 +14,22 @@ use model::token::{SECRET_LENGTH, compute_fingerprint};
 use protocol::admin::exchange::explain_older_node;
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::routing::{NodeChoice, Routing, may_be_node_name};
 use protocol::admin::{AbortError, AdminRequest, waiting};
 use protocol::mesh::view::MeshView;
 use serde::de::DeserializeOwned;
 
+use crate::admin::client::contexts::ContextFile;
 use crate::admin::client::output::{AnswerWriter, SanitizedSink};
-use crate::admin::client::ssh_identity::SshKeySources;
-use crate::admin::client::{AdminClient, AdminConnection, known_clusters};
+use crate::admin::client::{AdminConnection, known_clusters};
 use crate::admin::server::control_plane::ControlPlaneAdmin;
 use crate::admin::server::programs::Programs;
 use crate::admin::server::service::{AdminService as _, MachineAdmin};
 use crate::admin::sink::AnswerSink;
 use crate::api_client::RenewableApiClient;
 use crate::cli::output::{ArgumentError, reject_input};
+use crate::cli::route::{FAILURE_SUMMARY, NamedContext, Route, Trust, fetch_members, parse_host};
+use crate::enrolment::client::resolve_server;
 use crate::node::ThisNode;
 use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;
@@ -34,6 +39,8 @@ use crate::sys::{clock, files};
 pub(super) const UNREADABLE_ANSWER_STATE: &str = "It may have been done.";
 /// The variable that names the node to ask, if `--node` does not.
 const NODE_VARIABLE: &str = "KUBEBOOT_NODE";
+/// The variable that names the context, if `--context` does not.
+const CONTEXT_VARIABLE: &str = "KUBEBOOT_CONTEXT";
 /// The variable that names the ssh key, if `--identity` does not.
 const IDENTITY_VARIABLE: &str = "KUBEBOOT_IDENTITY";
 /// The variable that has the cluster's fingerprint, if `--fingerprint` does not.
@@ -43,8 +50,11 @@ const FINGERPRINT_VARIABLE: &str = "KUBEBOOT_FINGERPRINT";
 /// machine reject these flags. Those that change the machine reject `KUBEBOOT_NODE` too.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Target {
-    /// Send the command to this node: its DNS name or address, with or without a port. Workers answer only
-    /// requests about themselves [env: KUBEBOOT_NODE]
+    /// Use this context instead of the current one [env: KUBEBOOT_CONTEXT]
+    #[arg(long, value_name = "NAME", global = true, help_heading = "On another machine")]
+    context: Option<String>,
+    /// Send the command to this node: its name in the cluster, or its DNS name or address, with or without a port.
+    /// Workers answer only requests about themselves [env: KUBEBOOT_NODE]
     #[arg(long, value_name = "ADDR", global = true, help_heading = "On another machine")]
     node: Option<String>,
     /// The ssh key, private or public. By default, the keys in ~/.ssh and in ssh-agent [env: KUBEBOOT_IDENTITY]
@@ -58,6 +68,18 @@ pub struct Target {
     /// The expected cluster ID: the command fails if the node belongs to another cluster
     #[arg(long, value_name = "ID", global = true, help_heading = "On another machine", value_parser = parse_cluster_id_argument)]
     cluster_id: Option<String>,
+    /// The context that was asked for or is the current one, or why it can't be read.
+    #[arg(skip)]
+    loaded_context: Option<Result<NamedContext, CommandError>>,
+    /// The machine that the first connection has found. All further ones go there too.
+    #[arg(skip)]
+    route: OnceLock<Route>,
+    /// The node that a context's choice passes over.
+    #[arg(skip)]
+    avoided_node: Option<String>,
+    /// Whether the user is told which control plane a context has chosen.
+    #[arg(skip)]
+    names_choice: bool,
 }
 
 fn parse_fingerprint_argument(text: &str) -> Result<[u8; SECRET_LENGTH], ArgumentError> {
@@ -91,30 +113,163 @@ pub enum Connection {
 }
 
 impl Target {
-    /// Connects to this machine, or to the node that `--node` names and verifies its identity.
+    /// Returns the target that `--context NAME` gives.
+    pub(super) fn for_context(name: &str) -> Target {
+        let mut target = Target { context: Some(name.to_owned()), ..Target::default() };
+        target.load_context();
+        target
+    }
+
+    /// Reads the context that the command may use. An error is kept until the command needs a node.
+    pub(super) fn load_context(&mut self) {
+        let wanted = self.context.clone().or_else(|| read_variable(CONTEXT_VARIABLE));
+        let load = |file: ContextFile| {
+            let contexts = file.load()?;
+            let Some(name) = wanted.clone().or(contexts.current.clone()) else { return Ok(None) };
+            Ok(Some(NamedContext { cluster: ContextFile::find_context(&contexts, &name)?.clone(), name, file }))
+        };
+        self.loaded_context = match ContextFile::locate() {
+            Ok(file) => load(file).transpose(),
+            Err(error) => wanted.is_some().then_some(Err(error)),
+        };
+    }
+
+    /// Connects to this machine, or to the node that `--node` or the context names and verifies its identity.
     pub fn connect(&self, scope: RequestScope) -> Result<Connection, CommandError> {
-        let Some(node) = self.node() else {
+        if !self.is_remote() {
             return match connect_locally(scope) {
                 Ok(service) => Ok(Connection::Local(Box::new(service))),
                 Err(_) if scope == RequestScope::Machine => Ok(Connection::NotANode),
                 Err(error) => Err(error),
             };
+        }
+        Ok(Connection::Remote(Box::new(self.route()?.connect()?)))
+    }
+
+    fn route(&self) -> Result<&Route, CommandError> {
+        match self.route.get() {
+            Some(route) => Ok(route),
+            None => self.find_route().map(|route| self.route.get_or_init(|| route)),
+        }
+    }
+
+    fn find_route(&self) -> Result<Route, CommandError> {
+        let (plain, node_variable) = (self.build_plain_route()?, read_variable(NODE_VARIABLE));
+        let host = parse_host(&plain.node).to_string();
+        let choice = NodeChoice {
+            node: self.node().map(|_| (plain.node.as_str(), host.as_str())),
+            node_variable: node_variable.as_deref().filter(|_| self.context.is_none()),
+            is_context_named: self.context.is_some() || read_variable(CONTEXT_VARIABLE).is_some(),
+            names_cluster: plain.names_cluster(),
         };
-        let summary = "Unable to administer the cluster";
+        let is_self_contained = choice.node.is_some_and(|(node, _)| choice.names_cluster || !may_be_node_name(node));
+        let context = match self.loaded_context.clone() {
+            Some(Ok(context)) => context,
+            Some(Err(error)) if choice.is_context_named || !is_self_contained => return Err(error),
+            _ => return find_without_context(plain),
+        };
+        // The connection reports a damaged file, if it needs that.
+        let known = known_clusters::load_clusters(&plain.known_clusters_file).unwrap_or_default();
+        let identity = self.identity.clone().or(context.cluster.identity.clone()).or(plain.identity.clone());
+        let within = Route { trust: Trust::Context, context: Some(context.clone()), identity, ..plain.clone() };
+        match choice.choose_routing(&context.cluster, &known) {
+            Routing::ControlPlane => {
+                let (route, view) = context.choose_control_plane(&within, self.avoided_node.as_deref())?;
+                if let Some(view) = view.filter(|view| self.names_choice && view.members.len() > 1) {
+                    eprintln!(
+                        "{} answers. For another machine, add --node NAME.",
+                        replace_control_characters(&view.node)
+                    );
+                }
+                Ok(route)
+            }
+            Routing::Member { else_in_context } => match context.find_node(&within, &plain.node) {
+                Err(_) if resolve_server(&parse_host(&plain.node)).is_ok() => {
+                    Ok(if else_in_context { within } else { plain })
+                }
+                found => found,
+            },
+            Routing::InContext => Ok(within),
+            Routing::ForwardedOnly => find_without_context(Route { context: Some(context), ..plain }),
+            Routing::WithoutContext => find_without_context(plain),
+            Routing::Conflict => {
+                let reason =
+                    format!("{NODE_VARIABLE} is no control plane of {}, which {CONTEXT_VARIABLE} names", context.name);
+                Err(reject_input(FAILURE_SUMMARY, reason, "unset one of the two variables."))
+            }
+        }
+    }
+
+    /// Returns the route that the flags and variables give without any context.
+    fn build_plain_route(&self) -> Result<Route, CommandError> {
         let known_clusters_file =
-            known_clusters::locate_file().map_err(|reason| reject_input(summary, reason, "set HOME."))?;
-        let host = node.parse().unwrap_or_else(|never: std::convert::Infallible| match never {});
-        let identity = self.identity.clone().or_else(|| read_variable(IDENTITY_VARIABLE).map(PathBuf::from));
-        let (ssh_keys, cluster_id) = (SshKeySources::from_environment(identity), self.cluster_id.clone());
+            known_clusters::locate_file().map_err(|reason| reject_input(FAILURE_SUMMARY, reason, "set HOME."))?;
         let fingerprint = match (self.fingerprint, read_variable(FINGERPRINT_VARIABLE)) {
-            (None, Some(text)) => Some(parse_fingerprint_argument(&text).map_err(|reason| {
-                let fix = "correct the variable, or use --fingerprint.";
-                reject_input(summary, format!("{FINGERPRINT_VARIABLE}: {reason}"), fix)
-            })?),
+            (None, Some(text)) if self.context.is_none() => {
+                Some(parse_fingerprint_argument(&text).map_err(|reason| {
+                    let fix = "correct the variable, or use --fingerprint.";
+                    reject_input(FAILURE_SUMMARY, format!("{FINGERPRINT_VARIABLE}: {reason}"), fix)
+                })?)
+            }
             (fingerprint, _) => fingerprint,
         };
-        let connection = AdminClient { host, cluster_id, fingerprint, ssh_keys, known_clusters_file }.connect()?;
-        Ok(Connection::Remote(Box::new(connection)))
+        let from_variable = read_variable(IDENTITY_VARIABLE).filter(|_| self.context.is_none());
+        Ok(Route {
+            node: self.node().unwrap_or_default(),
+            trust: Trust::KnownClusters { fingerprint, cluster_id: self.cluster_id.clone() },
+            identity: self.identity.clone().or(from_variable.map(PathBuf::from)),
+            context: None,
+            known_clusters_file,
+        })
+    }
+
+    /// Returns the route for `context add`, or `None` if no node is named. A context that exists needs no fingerprint.
+    pub(super) fn find_route_for_context(
+        &self,
+        name: &str,
+        earlier: Option<ClusterContext>,
+        file: &ContextFile,
+    ) -> Result<Option<Route>, CommandError> {
+        let mut route = self.build_plain_route()?;
+        route.context = earlier.map(|cluster| NamedContext { name: name.to_owned(), cluster, file: file.clone() });
+        if route.context.is_some() && !route.names_cluster() {
+            route.trust = Trust::Context;
+        }
+        Ok(self.node().map(|_| route))
+    }
+
+    /// Returns the context through which the command has connected.
+    pub(super) fn used_context(&self) -> Option<&NamedContext> {
+        self.route.get()?.context.as_ref()
+    }
+
+    /// Returns the variable by which commands pass the current context by, if one is set.
+    pub(super) fn find_overriding_variable() -> Option<&'static str> {
+        [NODE_VARIABLE, CONTEXT_VARIABLE, FINGERPRINT_VARIABLE].into_iter().find(|name| read_variable(name).is_some())
+    }
+
+    /// Refuses to let a context choose the machine that a command changes.
+    pub fn require_one_machine(&self) -> Result<(), CommandError> {
+        match &self.loaded_context {
+            Some(Ok(context)) if self.node().is_none() && context.cluster.control_planes.len() > 1 => {
+                let reason =
+                    format!("this command is for one machine, and {} has several control planes", context.name);
+                let fix = "name the machine with --node, or add --cluster if the command has it. For the names: \
+                           kubeboot node list";
+                Err(reject_input("No machine was named", reason, fix))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the target for a command about this node, which another control plane should carry out.
+    pub fn avoid_node(&self, name: &str) -> Target {
+        Target { avoided_node: Some(name.to_owned()), ..self.clone() }
+    }
+
+    /// Returns the target for a command whose answer is about the machine that gives it.
+    pub fn name_choice(&self) -> Target {
+        Target { names_choice: true, ..self.clone() }
     }
 
     /// Sends a maintenance request, and parses its answer.
@@ -132,10 +287,7 @@ impl Target {
         if view.node == name {
             return Ok(self.clone());
         }
-        let parse_address =
-            |text: &str| text.parse().map(|address: SocketAddr| address.ip()).or_else(|_| text.parse()).ok();
-        let address =
-            view.members.iter().find(|member| member.name == name).and_then(|member| parse_address(&member.address));
+        let address = view.find_address(name);
         let (Some(address), Some(cluster)) = (address, cluster) else {
             let reason = format!("{} knows no node named {name}", view.node);
             return Err(reject_input("The node was not found", reason, "take a name from: kubeboot members"));
@@ -145,34 +297,64 @@ impl Target {
 
     /// Returns the target for another node, which must prove the same cluster.
     pub fn redirect_to(&self, address: IpAddr, cluster: &ClusterRecord) -> Target {
+        let (node, fingerprint) = (address.to_string(), Some(compute_fingerprint(&cluster.identity_public_key())));
+        let cluster_id = Some(cluster.id.clone());
+        let route = self.route.get().map(|route| match route.trust {
+            Trust::Context => route.with_node(&node),
+            Trust::KnownClusters { .. } => Route {
+                trust: Trust::KnownClusters { fingerprint, cluster_id: cluster_id.clone() },
+                ..route.with_node(&node)
+            },
+        });
+        let route = route.map(OnceLock::from).unwrap_or_default();
         Target {
-            node: Some(address.to_string()),
+            node: Some(node),
             identity: self.identity.clone(),
-            fingerprint: Some(compute_fingerprint(&cluster.identity_public_key())),
-            cluster_id: Some(cluster.id.clone()),
+            fingerprint,
+            cluster_id,
+            route,
+            ..Target::default()
         }
     }
 
     /// Returns the target for another address, with the same key and the same expected cluster.
     pub fn with_node(&self, node: &str) -> Target {
-        Target { node: Some(node.to_owned()), ..self.clone() }
+        Target { node: Some(node.to_owned()), route: OnceLock::new(), ..self.clone() }
     }
 
-    /// Returns the node to ask, or `None` for this machine.
+    /// Returns the node that the user has named. `--context` goes before a variable that was set long ago.
     pub fn node(&self) -> Option<String> {
-        self.node.clone().or_else(|| read_variable(NODE_VARIABLE))
+        self.node.clone().or_else(|| read_variable(NODE_VARIABLE).filter(|_| self.context.is_none()))
+    }
+
+    /// Returns whether the command goes to another machine.
+    pub fn is_remote(&self) -> bool {
+        self.node().is_some() || self.loaded_context.is_some()
     }
 
     /// Returns the first flag that was given, for commands that work only on this machine.
     pub fn first_flag(&self) -> Option<&'static str> {
         let flags = [
             (self.node.is_some(), "--node"),
-            (self.identity.is_some(), "--identity"),
             (self.fingerprint.is_some(), "--fingerprint"),
             (self.cluster_id.is_some(), "--cluster-id"),
+            (self.identity.is_some(), "--identity"),
+            (self.context.is_some(), "--context"),
         ];
         flags.into_iter().find(|(is_given, _)| *is_given).map(|(_, flag)| flag)
     }
+}
+
+/// A name that DNS does not know may be that of a node in the cluster of `KUBEBOOT_NODE`.
+fn find_without_context(route: Route) -> Result<Route, CommandError> {
+    let asked = read_variable(NODE_VARIABLE).filter(|asked| *asked != route.node && may_be_node_name(&route.node));
+    let Some(asked) = asked.filter(|_| resolve_server(&parse_host(&route.node)).is_err()) else { return Ok(route) };
+    let asked = route.with_node(&asked);
+    let connection = asked.connect()?;
+    let fingerprint = Some(compute_fingerprint(&connection.cluster.identity_public_key()));
+    let asked =
+        Route { trust: Trust::KnownClusters { fingerprint, cluster_id: Some(connection.cluster.id.clone()) }, ..asked };
+    asked.find_member(&fetch_members(connection)?, &route.node)
 }
 
 fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandError> {

@@ -44,7 +44,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, target: &Target) -> Exit {
-    if target.node().is_some() {
+    if target.is_remote() {
         return inspect_node(target, Inspection::Timeline { format: args.output });
     }
     let root = SystemRoot::host();

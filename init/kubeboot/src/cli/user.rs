@@ -17,7 +17,7 @@ use crate::cli::{OutputFormat, issued_kubeconfig, token};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    kubeboot --node 10.0.0.10 user create bob -o kubeconfig-bob\n  \
+    kubeboot --node 10.0.0.10 user create bob --out kubeconfig-bob\n  \
     kubeboot --node 10.0.0.10 user list\n  \
     kubeboot --node 10.0.0.10 user revoke bob")]
 pub struct Args {
@@ -29,8 +29,8 @@ pub struct Args {
 enum UserCommand {
     /// Create a kubeconfig for a user. Repeat the command with the same name to create a new one
     #[command(after_help = "Examples:\n  \
-        kubeboot --node 10.0.0.10 user create bob -o kubeconfig-bob\n  \
-        kubeboot --node 10.0.0.10 user create bob --role edit --namespace shop --group dev -o kubeconfig-bob\n\n\
+        kubeboot --node 10.0.0.10 user create bob --out kubeconfig-bob\n  \
+        kubeboot --node 10.0.0.10 user create bob --role edit --namespace shop --group dev --out kubeconfig-bob\n\n\
         The private key is created on this machine, and only the file contains it. A certificate can't be revoked before it\n\
         expires.")]
     Create(CreateArgs),
@@ -102,10 +102,12 @@ fn create_user(args: &CreateArgs, target: &Target) -> Result<(), CommandError> {
     user.validate().map_err(|(reason, fix)| output::reject_input("No user was created", reason, fix))?;
     let connection = target.connect(RequestScope::Cluster)?;
     let certificate = user.certificate_spec();
-    let kubeconfig =
-        issued_kubeconfig::request_kubeconfig(connection, &args.server, &certificate, |certificate_request| {
-            AdminRequest::UserCreate { user, certificate_request }
-        })?;
+    let kubeconfig = issued_kubeconfig::request_kubeconfig(
+        connection,
+        &args.server.or_forwarded_port(target),
+        &certificate,
+        |certificate_request| AdminRequest::UserCreate { user, certificate_request },
+    )?;
     kubeconfig.save(args.out.as_deref())?;
     let Some(path) = args.out.as_ref().map(|path| path.display().to_string()) else { return Ok(()) };
     let issued = &kubeconfig.issued;

@@ -22,7 +22,7 @@ impl ReleaseChannel {
     pub fn fetch(root: &SystemRoot, settings: &Settings, url: &str) -> Result<Self, HostError> {
         let fetch_file = |name: &str| {
             let mut download = ReleaseDownload::new(root, settings, &format!("{url}/{name}"), RANGE_TIMEOUT)?;
-            download.client.fetch_document(&download.url, "*/*").context(format!("can't read {url}/{name}"))
+            download.fetch_document().context(format!("can't read {url}/{name}"))
         };
         let (bytes, signature) = (fetch_file(INDEX_FILE)?, fetch_file(INDEX_SIGNATURE_FILE)?);
         let (keys, revoked) = (releases::load_release_keys(root)?, slot_table::read_slots(root)?.revoked_keys);

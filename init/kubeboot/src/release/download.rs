@@ -33,9 +33,22 @@ pub struct ReleaseDownload {
 impl ReleaseDownload {
     /// Uses the machine's proxies, and its extra certificate authorities beside those of the system.
     pub fn new(root: &SystemRoot, settings: &Settings, url: &str, range_timeout: Duration) -> Result<Self, HostError> {
+        Self::with_client(WebClient::new(root, settings, range_timeout / 4)?, url, range_timeout)
+    }
+
+    /// Uses the proxies and the certificate authorities of the user's environment.
+    pub fn for_user(url: &str, range_timeout: Duration) -> Result<Self, HostError> {
+        Self::with_client(WebClient::for_user(range_timeout / 4)?, url, range_timeout)
+    }
+
+    fn with_client(client: WebClient, url: &str, range_timeout: Duration) -> Result<Self, HostError> {
         let url = Url::parse(url).map_err(HostError::unexpected).context("the URL is not valid")?;
-        let client = WebClient::new(root, settings, range_timeout / 4)?;
         Ok(ReleaseDownload { client, url, range_timeout, stream: None, expected_end: 0 })
+    }
+
+    /// Fetches the whole file, which is a small document.
+    pub fn fetch_document(&mut self) -> io::Result<Vec<u8>> {
+        self.client.fetch_document(&self.url, "*/*")
     }
 
     /// Asks for a part of the file. A server without ranges sends all of it.

@@ -10,6 +10,7 @@ pub mod release_store;
 pub mod releases;
 #[cfg(test)]
 pub mod sample;
+pub mod signing;
 pub mod slot_table;
 pub mod staging;
 pub mod volume;

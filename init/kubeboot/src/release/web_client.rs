@@ -15,6 +15,7 @@ use reqwest::blocking::{Client, ClientBuilder, RequestBuilder, Response};
 use reqwest::{Proxy, StatusCode, Url, header};
 use serde::Deserialize;
 
+use crate::sys::environment::read_variable;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::server_trust::configure_server_trust;
@@ -43,7 +44,24 @@ pub(super) struct RegistryLogin {
 
 impl WebClient {
     pub(super) fn new(root: &SystemRoot, settings: &Settings, timeout: Duration) -> Result<Self, HostError> {
-        let client = configure_client(root, settings)?.redirect(reqwest::redirect::Policy::limited(5)).timeout(timeout);
+        Self::build(configure_client(root, settings)?, timeout)
+    }
+
+    /// Obeys the variables that curl does: the proxies, `no_proxy` and `SSL_CERT_FILE`.
+    pub(super) fn for_user(timeout: Duration) -> Result<Self, HostError> {
+        let read = |name: &str| read_variable(name).or_else(|| read_variable(&name.to_uppercase()));
+        let read_proxy = |name| read(name).map(|url| if url.contains("://") { url } else { format!("http://{url}") });
+        let direct = read("no_proxy").unwrap_or_default() + ",localhost,127.0.0.0/8,::1";
+        let direct = direct.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
+        let proxy = build_proxy(read_proxy("http_proxy").as_deref(), read_proxy("https_proxy").as_deref(), direct)?;
+        let authorities =
+            read_variable("SSL_CERT_FILE").map(|file| std::fs::read(&file).context(format!("SSL_CERT_FILE {file}")));
+        let tls = configure_server_trust(&SystemRoot::host(), &authorities.transpose()?.unwrap_or_default())?;
+        Self::build(http::configure_client(tls).referer(false).proxy(proxy), timeout)
+    }
+
+    fn build(client: ClientBuilder, timeout: Duration) -> Result<Self, HostError> {
+        let client = client.redirect(reqwest::redirect::Policy::limited(5)).timeout(timeout);
         Ok(WebClient { client: client.build().map_err(http::extract_cause)?, timeout, login: None })
     }
 
@@ -127,14 +145,18 @@ pub fn configure_client(root: &SystemRoot, settings: &Settings) -> Result<Client
     Ok(http::configure_client(tls).referer(false).proxy(configure_proxy(root, settings)?))
 }
 
-/// reqwest's own list of exceptions knows neither `*.example.org` nor ports.
 fn configure_proxy(root: &SystemRoot, settings: &Settings) -> Result<Proxy, HostError> {
+    let node: Option<NodeIdentity> = files::try_read_json(&root.path(paths::NODE_IDENTITY));
+    let direct = no_proxy::list_direct_hosts(settings, &node.map(|node| node.addresses()).unwrap_or_default());
+    build_proxy(settings.egress.http_proxy.as_deref(), settings.egress.https_proxy.as_deref(), direct)
+}
+
+/// reqwest's own list of exceptions knows neither `*.example.org` nor ports.
+fn build_proxy(http: Option<&str>, https: Option<&str>, direct: Vec<String>) -> Result<Proxy, HostError> {
     let parse = |url: Option<&str>| {
         url.map(Url::parse).transpose().map_err(HostError::unexpected).context("the proxy's URL is not valid")
     };
-    let (http, https) = (parse(settings.egress.http_proxy.as_deref())?, parse(settings.egress.https_proxy.as_deref())?);
-    let node: Option<NodeIdentity> = files::try_read_json(&root.path(paths::NODE_IDENTITY));
-    let direct = no_proxy::list_direct_hosts(settings, &node.map(|node| node.addresses()).unwrap_or_default());
+    let (http, https) = (parse(http)?, parse(https)?);
     Ok(Proxy::custom(move |url| {
         let (host, port) = (url.host_str()?, url.port_or_known_default()?);
         let proxy = if url.scheme() == "https" { &https } else { &http };

@@ -92,6 +92,11 @@ fn add_image(sources: &mut SourceFiles, name: &str, format: ImageFormat, label: 
     Ok(())
 }
 
+/// Reads a source from a file, or for `-` from the standard input.
+pub fn read_named_file(name: &str) -> Result<SecretBytes, HostError> {
+    read_file(Path::new(name)).context(redact_message(name))
+}
+
 /// Reads a text from a file, or for `-` from the standard input.
 pub fn read_named_text(name: &str) -> Result<String, HostError> {
     let bytes = read_file(Path::new(name)).context(name)?;

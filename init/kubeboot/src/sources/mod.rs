@@ -15,7 +15,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use check::{is_kernel_parameter, read_named_sources, read_named_text, read_text_up_to};
+pub use check::{is_kernel_parameter, read_named_file, read_named_sources, read_named_text, read_text_up_to};
 pub use download::download_file;
 use model::paths;
 use model::settings::{

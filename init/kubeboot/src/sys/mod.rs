@@ -21,6 +21,7 @@ pub mod supervise;
 pub mod systemd;
 pub(crate) mod tcp;
 pub mod terminals;
+pub mod user_folders;
 pub mod wait;
 
 /// Wraps a block that needs Linux and gives an `io::Result`. Only nodes run such code. A build for another system has

@@ -4,22 +4,22 @@ use std::fs;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command};
+use kubeboot::cli::conventions::COMMAND_GROUPS;
 
 use crate::{list_files, locate_document, make_anchor, read_document};
 
 const INTRODUCTION: &str = r#"# Commands
 
 <!-- Generated: UPDATE_DOCUMENTS=1 cargo test --profile tools --workspace --test documents -->
-Run `kubeboot` on your own machine. Commands about a node or its cluster take [`--node`](#on-another-machine); their
-examples without it assume `KUBEBOOT_NODE`, or root on a node with the [debug image](install.md#the-debug-image). Type
-`init` and `join` at the [prompt on a machine's console](install.md#further-machines).
+Run `kubeboot` on your own computer. Commands about a cluster go to the current [context](admin.md), or to the machine that
+[`--node`](#on-another-machine) names. `kubeboot help COMMAND` adds examples and details, and `kubeboot man COMMAND` prints a
+manual page.
 
-With `--output json` the answer is one JSON document (for `logs`, one on each line), also after an error:
-`{"error": {"exit": …, "what": …, "why": …, "fix": …}}`. Only a mistake in the arguments themselves is always reported
-as text. [operations.md](operations.md#exit-codes) lists the exit codes.
-
-| command | what it does |
-| --- | --- |
+- Most commands take `--output json`, or `-o json`. The answer is then one JSON document (for `logs`, one on each line), also
+  after an error: `{"error": {"exit": …, "what": …, "why": …, "fix": …}}`. Only a mistake in the arguments themselves is
+  reported as text. [Run a cluster](operations.md#exit-codes) lists the exit codes.
+- `ls` means `list`, and `delete` also means `remove` and `revoke`. A command with `--wait` or `--no-wait` takes both.
+- A time is a number of seconds, or has a unit, as in `5m`.
 "#;
 
 fn list_subcommands(command: &Command) -> Vec<&Command> {
@@ -29,13 +29,15 @@ fn list_subcommands(command: &Command) -> Vec<&Command> {
     commands
 }
 
-fn format_cell(text: Option<impl ToString>) -> String {
-    text.map(|text| text.to_string()).unwrap_or_default().replace('\n', " ").replace('|', "\\|")
+fn join_lines(text: Option<impl ToString>) -> String {
+    text.map(|text| text.to_string()).unwrap_or_default().replace('\n', " ")
 }
 
 fn render_argument(argument: &Arg) -> String {
-    let short = argument.get_short().map(|letter| format!("`-{letter}`, ")).unwrap_or_default();
-    let mut meaning = vec![format_cell(argument.get_help())];
+    let aliases = argument.get_visible_aliases().unwrap_or_default().into_iter().map(|name| format!("`--{name}`, "));
+    let names: String =
+        argument.get_short().map(|letter| format!("`-{letter}`, ")).into_iter().chain(aliases).collect();
+    let mut meaning = vec![join_lines(argument.get_help())];
     if argument.get_action().takes_values() {
         let values = argument.get_possible_values().into_iter().filter(|value| !value.is_hide_set());
         let values: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
@@ -43,41 +45,37 @@ fn render_argument(argument: &Arg) -> String {
         meaning.extend(argument.get_default_values().iter().map(|value| format!("Default: `{}`", value.display())));
     }
     meaning.retain(|sentence| !sentence.is_empty());
-    format!("| {short}`{}` | {} |\n", format_cell(Some(argument)), meaning.join(". "))
+    format!("- {names}`{argument}`: {}.\n", meaning.join(". "))
 }
 
-/// Renders either the flags for another machine, or all others.
-fn render_arguments(command: &Command, for_node: bool) -> String {
+/// Renders a command's own arguments, without those that the introduction describes.
+fn render_arguments(command: &Command, parent: Option<&Command>) -> String {
     let is_listed = |argument: &&Arg| {
         !argument.is_hide_set()
-            && !matches!(argument.get_long(), Some("help" | "version"))
-            && (argument.get_help_heading() == Some("On another machine")) == for_node
+            && !matches!(argument.get_long(), Some("help" | "version" | "output"))
+            && !join_lines(argument.get_help()).ends_with("ait (the default)")
+            && !parent
+                .is_some_and(|it| it.get_arguments().any(|it| it.is_global_set() && it.get_id() == argument.get_id()))
     };
-    let rows: String = command.get_arguments().filter(is_listed).map(render_argument).collect();
-    if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n| --- | --- |\n{rows}") }
+    command.get_arguments().filter(is_listed).map(render_argument).collect()
 }
 
-fn render_command(command: &Command, heading: &str) -> String {
-    let heading = format!("#{heading} {}", command.get_name());
-    let node = if render_arguments(command, true).is_empty() { "" } else { " Takes `--node`." };
-    let examples = command.get_after_help().map(|text| format!("\n\n{text}")).unwrap_or_default();
-    let (about, usage) = (format_cell(command.get_about()), command.clone().render_usage());
-    let own =
-        format!("\n{heading}\n{about}.{node}\n\n```\n{usage}{examples}\n```\n{}", render_arguments(command, false));
-    list_subcommands(command).into_iter().fold(own, |text, command| text + &render_command(command, &heading))
+fn render_command(command: &Command, parent: &Command, heading: &str) -> String {
+    let (heading, about) = (format!("#{heading} {}", command.get_name()), join_lines(command.get_about()));
+    let own = format!("\n{heading}\n{about}.\n{}", render_arguments(command, Some(parent)));
+    list_subcommands(command).into_iter().fold(own, |text, it| text + &render_command(it, command, &heading))
 }
 
 fn render_document() -> String {
     let mut root = kubeboot::cli::build_command();
     root.build();
-    let mut text = INTRODUCTION.to_owned();
-    for command in list_subcommands(&root) {
-        let (name, about) = (command.get_name(), format_cell(command.get_about()));
-        text += &format!("| [`{name}`](#kubeboot-{}) | {about} |\n", make_anchor(name));
+    let mut text = format!("{INTRODUCTION}\n| group | commands |\n| --- | --- |\n");
+    for (group, names) in COMMAND_GROUPS {
+        let links: Vec<_> = names.iter().map(|name| format!("[`{name}`](#kubeboot-{})", make_anchor(name))).collect();
+        text += &format!("| {group} | {} |\n", links.join(", "));
     }
-    text += "\n## On another machine\n[admin.md](admin.md) explains keys and fingerprints.\n";
-    text += &render_arguments(&root, true);
-    list_subcommands(&root).into_iter().fold(text, |text, command| text + &render_command(command, "# kubeboot"))
+    text += &format!("\n## On another machine\n{}", render_arguments(&root, None));
+    list_subcommands(&root).into_iter().fold(text, |text, command| text + &render_command(command, &root, "# kubeboot"))
 }
 
 #[test]

@@ -8,18 +8,14 @@ use protocol::admin::known_clusters::KnownClusters;
 
 use crate::sys::error::{Context, HostError};
 use crate::sys::files;
+use crate::sys::user_folders::UserFolder;
 
 /// Returns the path of the file.
 ///
 /// # Errors
 /// Neither `XDG_CONFIG_HOME` nor `HOME` is set.
 pub fn locate_file() -> Result<PathBuf, HostError> {
-    let read_path = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let folder = read_path("XDG_CONFIG_HOME").or_else(|| read_path("HOME").map(|home| home.join(".config")));
-    let folder = folder.ok_or_else(|| {
-        HostError::unexpected("neither XDG_CONFIG_HOME nor HOME is set, so known clusters can't be saved")
-    })?;
-    Ok(folder.join("kubeboot/known_clusters"))
+    Ok(UserFolder::Config.locate()?.join("known_clusters"))
 }
 
 /// Reads the file. A missing file has no clusters.

@@ -1,7 +1,9 @@
 //! The client of a node's admin API: determines which cluster is expected, verifies the node, authenticates with
 //! an ssh key and sends a request.
 
+pub mod contexts;
 pub mod known_clusters;
+pub mod kubeconfig_file;
 pub mod output;
 mod passphrase;
 pub mod ssh_identity;
@@ -92,9 +94,7 @@ impl AdminClient {
             let fix = error.fix();
             build_connection_error(Exit::BadInput, error, fix)
         })?;
-        let identities = self.ssh_keys.load_identities();
-        let identities = identities.map_err(|reason| build_connection_error(Exit::BadInput, reason, KEY_FIX))?;
-        let connection = self.try_addresses_and_keys(&expected, &identities)?;
+        let connection = self.connect_expecting(&expected)?;
         let fingerprint = compute_fingerprint(&connection.cluster.identity_public_key());
         if waiting::is_waiting_machine(&connection.cluster) {
             if connection.is_unverified {
@@ -130,6 +130,16 @@ impl AdminClient {
             Err(reason) => eprintln!("kubeboot: {reason}. The fingerprint has to be given again next time"),
         }
         Ok(connection)
+    }
+
+    /// Connects to a node of a cluster that the caller knows. The file of known clusters is neither read nor written.
+    ///
+    /// # Errors
+    /// The reason, with its fix.
+    pub fn connect_expecting(&self, expected: &ExpectedCluster) -> Result<AdminConnection, CommandError> {
+        let identities = self.ssh_keys.load_identities();
+        let identities = identities.map_err(|reason| build_connection_error(Exit::BadInput, reason, KEY_FIX))?;
+        self.try_addresses_and_keys(expected, &identities)
     }
 
     /// Tries each address until a node answers, and each key until the node accepts one.

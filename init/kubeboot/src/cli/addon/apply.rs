@@ -30,7 +30,7 @@ pub struct Args {
     name: Option<String>,
     /// Delete the objects that this name had earlier and has no more, except claims, volumes, namespaces,
     /// CustomResourceDefinitions and their owners. Without --name, the objects of other files stay too
-    #[arg(long, alias = "prune")]
+    #[arg(long, visible_alias = "prune")]
     purge: bool,
     /// Apply no object, so that --purge deletes all of this name
     #[arg(long, conflicts_with = "filename", requires_all = ["name", "purge"])]

@@ -37,6 +37,11 @@ pub(super) fn show_cluster(args: &Args, target: &Target) -> Result<Exit, Command
     }
 }
 
+/// Asks for the verdict once.
+pub(in crate::cli) fn fetch_cluster_status(target: &Target) -> Result<ClusterStatus, CommandError> {
+    StatusSource { target, cluster: None, control_planes: Vec::new() }.fetch_status()
+}
+
 /// Prints each new verdict or error, until the user interrupts the command or its output is closed.
 fn watch_cluster(
     mut source: StatusSource<'_>,
@@ -90,7 +95,7 @@ impl StatusSource<'_> {
             Err(error) => error,
         };
         // A machine has no admin's key, with which it could ask another.
-        if self.target.node().is_none() {
+        if !self.target.is_remote() {
             return Err(error);
         }
         let connection = self.target.connect(RequestScope::Machine);
@@ -105,7 +110,7 @@ impl StatusSource<'_> {
     }
 
     fn ask_control_planes(&self) -> Option<ClusterStatus> {
-        let cluster = self.cluster.as_ref().filter(|_| self.target.node().is_some())?;
+        let cluster = self.cluster.as_ref().filter(|_| self.target.is_remote())?;
         let mut addresses = self.control_planes.iter().take(MAX_CONTROL_PLANES);
         addresses.find_map(|address| self.target.redirect_to(*address, cluster).call(REQUEST).ok())
     }

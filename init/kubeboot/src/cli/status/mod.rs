@@ -1,7 +1,7 @@
 //! `kubeboot status`: shows what this machine is, whether it is healthy, and with `--why` where each setting came from.
 
 mod checks;
-mod cluster;
+pub(super) mod cluster;
 mod metrics;
 #[cfg(test)]
 mod released_tests;
@@ -141,7 +141,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
     if args.cluster {
         return output::finish_command("status", args.output, cluster::show_cluster(args, target));
     }
-    if target.node().is_some() {
+    if target.is_remote() {
         let request = AdminRequest::Status { why: args.why, json: args.output == OutputFormat::Json };
         return output::finish_command(
             "status",

@@ -59,7 +59,7 @@ pub struct Args {
     #[arg(long, global = true)]
     cluster: bool,
     /// Change nothing: show what would restart, the disk space, and the rules that refuse the release
-    #[arg(long, alias = "dry-run", conflicts_with = "wait")]
+    #[arg(long, visible_alias = "dry-run", conflicts_with = "wait")]
     plan: bool,
     /// Drain the node and reboot into the release, instead of swapping its programs while pods run
     #[arg(long)]
@@ -123,6 +123,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 }
 
 fn upgrade_machine(args: &Args, target: &Target) -> Result<Exit, CommandError> {
+    target.require_one_machine()?;
     let mut answer = UpgradeAnswer::default();
     let sent = send_release(args, target, &mut answer);
     let plan = match (answer.plan, sent) {

@@ -1,0 +1,204 @@
+//! `kubeboot image get`: fetches a disk or an installer from a channel.
+
+use std::path::{Path, PathBuf};
+
+use clap::ValueEnum;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use model::disk_image::user_data::prepare_credential;
+use model::disk_image::{DiskFormat, DiskSize, InstallerFormat, Platform, format_value};
+use model::exit::{CommandError, Exit};
+use model::release::ReleaseKeys;
+use model::release::distributor::parse_folder_url;
+use model::sources::SecretBytes;
+use serde_json::json;
+
+use crate::cli::OutputFormat;
+use crate::cli::output::{self, finish_command, print_result, reject_input};
+use crate::cli::release::read_keys;
+use crate::image::channel::{ImageChannel, read_distributor};
+use crate::image::export::{Conversion, ImageExport, is_target_taken};
+use crate::release::staging::open_regular_file;
+use crate::sources;
+use crate::sys::environment::read_variable;
+use crate::sys::error::HostError;
+
+const SUMMARY: &str = "No image was written";
+const CHANNEL_VARIABLE: &str = "KUBEBOOT_CHANNEL";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  kubeboot image get --format qcow2 --out kubeboot.qcow2")]
+pub struct Args {
+    #[command(subcommand)]
+    command: ImageCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum ImageCommand {
+    /// Download an image, verify it, and write it in a format. A download that was cut continues
+    #[command(after_help = "Examples:\n  \
+        kubeboot image get --format qcow2 --size 40G --out kubeboot.qcow2\n  \
+        kubeboot image get --format iso --user-data worker.yaml --out worker.iso")]
+    Get(GetArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct GetArgs {
+    /// The file to write; for netboot, a folder
+    #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]
+    out: PathBuf,
+    /// Format of the image
+    #[arg(long, default_value = "raw", value_parser = build_format_parser())]
+    format: Conversion,
+    /// Kind of machine [default: metal for iso and netboot, otherwise vm]
+    #[arg(long, value_enum, conflicts_with = "image")]
+    platform: Option<Platform>,
+    /// Size of the disk in GiB [default: 20G; 7G for qcow2; for raw and zst, that of the partitions]
+    #[arg(long)]
+    size: Option<DiskSize>,
+    /// Settings to put into the image: TOML, YAML or a cloud-config; - is the standard input
+    #[arg(long, value_name = "FILE")]
+    user_data: Option<String>,
+    /// Replace the file if it exists
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+/// Where an image comes from.
+#[derive(Debug, clap::Args)]
+pub(super) struct SourceArgs {
+    /// The channel's folder [default: the distributor's] [env: KUBEBOOT_CHANNEL]
+    #[arg(long, value_name = "URL")]
+    channel: Option<String>,
+    /// The public keys that sign the channel [default: the distributor's]
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
+    /// Take this version of the OS image [default: the newest]
+    #[arg(long, value_name = "NUMBER")]
+    pub(super) os_version: Option<u32>,
+    /// Take this file instead of a download: a disk as raw or zst
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["channel", "keys", "os_version"])]
+    pub(super) image: Option<PathBuf>,
+}
+
+fn build_format_parser() -> impl TypedValueParser<Value = Conversion> {
+    let disks = DiskFormat::value_variants().iter().map(ValueEnum::to_possible_value);
+    let installers = InstallerFormat::value_variants().iter().map(ValueEnum::to_possible_value);
+    PossibleValuesParser::new(disks.chain(installers).flatten()).try_map(|name| {
+        let disk = DiskFormat::from_str(&name, false).map(|format| Conversion::Disk(format, format.default_size()));
+        disk.or_else(|_| InstallerFormat::from_str(&name, false).map(Conversion::Installer))
+    })
+}
+
+impl SourceArgs {
+    pub(super) fn open_channel(&self, summary: &str) -> Result<ImageChannel, CommandError> {
+        let distributor = read_distributor();
+        let named = self.channel.clone().or_else(|| read_variable(CHANNEL_VARIABLE));
+        let url = named.or_else(|| Some(distributor.as_ref()?.channel.clone())).ok_or_else(|| {
+            let fix = "name a channel with --channel URL --keys FILE, or a disk that ./image/build has made with --image FILE.";
+            reject_input(summary, "this kubeboot does not come from a distributor, so it knows no channel", fix)
+        })?;
+        let url =
+            parse_folder_url(&url).map_err(|reason| reject_input(summary, reason, "correct the channel's URL."))?;
+        let keys = match (&self.keys, distributor.and_then(|it| ReleaseKeys::parse(&it.keys).ok())) {
+            (Some(file), _) => read_keys(file, summary)?,
+            (None, Some(keys)) => keys,
+            (None, None) => {
+                let fix = "give the public keys of the channel's distributor with --keys FILE.";
+                return Err(reject_input(summary, "this kubeboot has no key to verify the channel with", fix));
+            }
+        };
+        ImageChannel::open(&url, &keys).map_err(|error| error.into_command_error(summary))
+    }
+}
+
+pub(super) fn reject_image_file(summary: &str, path: &Path, error: impl std::fmt::Display) -> CommandError {
+    let fix = "give --image a disk that ./image/build or kubeboot image get has written as raw or zst.";
+    reject_input(summary, format!("{}: {error}", path.display()), fix)
+}
+
+pub fn run(args: &Args) -> Exit {
+    let ImageCommand::Get(args) = &args.command;
+    finish_command("image get", args.output, get_image(args).map(|()| Exit::Success))
+}
+
+impl GetArgs {
+    fn choose_conversion(&self) -> Result<Conversion, CommandError> {
+        let (reason, fix) = match (self.format, self.size) {
+            (Conversion::Disk(format, default), size) => return Ok(Conversion::Disk(format, size.or(default))),
+            (_, Some(_)) => ("an installer is no disk, so it has no size", "leave out --size."),
+            _ if self.platform == Some(Platform::Vm) => ("only bare metal has an installer", "leave out --platform."),
+            _ if self.source.image.is_some() => ("no installer is made of a disk", "use ./image/build, or a channel."),
+            (installer, None) => return Ok(installer),
+        };
+        Err(reject_input(SUMMARY, reason, fix))
+    }
+
+    fn read_credential(&self) -> Result<Option<SecretBytes>, CommandError> {
+        let Some(name) = &self.user_data else { return Ok(None) };
+        let file =
+            sources::read_named_file(name).map_err(|error| reject_input(SUMMARY, error, "name a readable file."))?;
+        let credential = prepare_credential(&file).map_err(|report| CommandError { exit: Exit::BadInput, report });
+        credential.map(Some).map_err(|error| error.with_state(format!("{SUMMARY}: the mistake is in {name}.")))
+    }
+
+    fn begin_export(&self, conversion: Conversion) -> Result<ImageExport, CommandError> {
+        let reject = |fix: &'static str| move |error: HostError| reject_input(SUMMARY, error, fix);
+        let is_taken = is_target_taken(&self.out, conversion)
+            .map_err(reject("give another --out. For a device, copy the file with dd."))?;
+        let keeps_script = conversion == Conversion::Installer(InstallerFormat::Netboot) && self.user_data.is_none();
+        if is_taken && !self.force && !keeps_script {
+            let reason = format!("{} exists, and a machine may have its data in it", self.out.display());
+            return Err(reject_input(SUMMARY, reason, "give another --out, or add --force to replace it."));
+        }
+        conversion
+            .check_program()
+            .map_err(reject("install it: qemu-img is in the package qemu-utils. Or take --format raw."))?;
+        ImageExport::begin(&self.out, conversion).map_err(reject("give --out a name in a folder that you may write."))
+    }
+}
+
+fn get_image(args: &GetArgs) -> Result<(), CommandError> {
+    let (mut conversion, credential) = (args.choose_conversion()?, args.read_credential()?);
+    let (export, source, download) = if let Some(path) = &args.source.image {
+        let source = open_regular_file(path).map_err(|error| reject_image_file(SUMMARY, path, error))?;
+        (args.begin_export(conversion)?, source, None)
+    } else {
+        let channel = args.source.open_channel(SUMMARY)?;
+        let usual = if matches!(conversion, Conversion::Installer(_)) { Platform::Metal } else { Platform::Vm };
+        let find = |format: String| {
+            channel.find_image(&format, &format_value(args.platform.unwrap_or(usual)), args.source.os_version)
+        };
+        let download = match conversion {
+            Conversion::Disk(format, size) => find(format_value(DiskFormat::Zst)).map(|disk| {
+                let is_unchanged = credential.is_none() && size == format.default_size();
+                let published = find(format_value(format)).ok().filter(|it| is_unchanged && it.os == disk.os);
+                published.inspect(|_| conversion = Conversion::None).unwrap_or(disk)
+            }),
+            Conversion::Installer(format) => find(format_value(format)),
+            Conversion::None => unreachable!("no flag asks for this"),
+        };
+        let download = download.map_err(|error| error.into_command_error(SUMMARY))?;
+        let export = args.begin_export(conversion)?;
+        let source = channel.fetch_file(download).map_err(|error| error.into_command_error(SUMMARY))?;
+        (export, source, Some(download.clone()))
+    };
+    let name = args.out.to_string_lossy();
+    export.finish(&source, credential.as_ref()).map_err(|error| {
+        CommandError::new(Exit::Failure, SUMMARY, error.context(&name), "see to that, and run the command again.")
+    })?;
+    let (os, release) = (download.as_ref().and_then(|it| it.os), download.map(|it| it.release));
+    let mut text =
+        os.zip(release).map_or(format!("{name}\n"), |(os, release)| format!("{name}: os-{os} with {release}\n"));
+    if credential.is_some() {
+        text += "It holds your settings and any token in them, so only you can read it. A server that offers it needs that right too.\n";
+    }
+    if matches!(args.format, Conversion::Disk(_, None)) && args.size.is_none() {
+        text += &format!("A node needs {} GiB: put the image on a larger disk, or give --size.\n", DiskSize::MIN.0);
+    }
+    print_result(args.output, &json!({"file": name, "os": os, "release": release}), &text)
+}

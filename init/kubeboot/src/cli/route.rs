@@ -1,0 +1,206 @@
+//! Finds the machine that a command talks to: by its address, by its node's name, or as the first control plane of a
+//! context that answers.
+
+use std::path::PathBuf;
+
+use model::console_text::replace_control_characters;
+use model::contexts::ClusterContext;
+use model::exit::{CommandError, Exit};
+use model::settings::quote_input;
+use model::token::SECRET_LENGTH;
+use protocol::admin::AdminRequest;
+use protocol::admin::known_clusters::ExpectedCluster;
+use protocol::enrolment::admin_handshake::VerifiedNode;
+use protocol::enrolment::join_attempt::ServerAddress;
+use protocol::mesh::view::MeshView;
+
+use crate::admin::client::contexts::ContextFile;
+use crate::admin::client::ssh_identity::SshKeySources;
+use crate::admin::client::{AdminClient, AdminConnection};
+use crate::cli::output::reject_input;
+use crate::cli::target::Connection;
+
+pub(super) const FAILURE_SUMMARY: &str = "Unable to administer the cluster";
+
+/// A context, with its name and its file.
+#[derive(Debug, Clone)]
+pub(super) struct NamedContext {
+    pub(super) name: String,
+    pub(super) cluster: ClusterContext,
+    pub(super) file: ContextFile,
+}
+
+/// How the cluster at the other end is recognized.
+#[derive(Debug, Clone)]
+pub(super) enum Trust {
+    /// By the file of known clusters, and by what the user has given.
+    KnownClusters { fingerprint: Option<[u8; SECRET_LENGTH]>, cluster_id: Option<String> },
+    /// By the context.
+    Context,
+}
+
+/// One machine, and all that is needed to connect to it.
+#[derive(Debug, Clone)]
+pub(super) struct Route {
+    pub(super) node: String,
+    pub(super) trust: Trust,
+    pub(super) identity: Option<PathBuf>,
+    pub(super) context: Option<NamedContext>,
+    pub(super) known_clusters_file: PathBuf,
+}
+
+pub(super) fn parse_host(node: &str) -> ServerAddress {
+    node.parse().unwrap_or_else(|never: std::convert::Infallible| match never {})
+}
+
+impl Route {
+    pub(super) fn connect(&self) -> Result<AdminConnection, CommandError> {
+        let cluster = self.context.as_ref().map(|context| &context.cluster);
+        let client = AdminClient {
+            host: parse_host(cluster.map_or(&self.node, |cluster| cluster.forward(&self.node))),
+            cluster_id: None,
+            fingerprint: None,
+            ssh_keys: SshKeySources::from_environment(self.identity.clone().or_else(|| cluster?.identity.clone())),
+            known_clusters_file: self.known_clusters_file.clone(),
+        };
+        let expected = cluster.and_then(|cluster| {
+            let (fingerprint, cluster_id) = (cluster.decode_fingerprint()?, Some(cluster.cluster_id.clone()));
+            Some(ExpectedCluster { fingerprint, cluster_id, identity_fingerprint: Some(fingerprint) })
+        });
+        match (self.trust.clone(), expected) {
+            (Trust::Context, Some(expected)) => client.connect_expecting(&expected).map_err(|mut error| {
+                let name = self.context.as_ref().map_or("", |context| &context.name);
+                let fix = format!(
+                    "the context {name} was used. If its cluster was created again: kubeboot context delete {name}, and add it anew."
+                );
+                error.report.fix.extend((error.exit == Exit::Rejected).then_some(fix));
+                error
+            }),
+            (Trust::Context, None) => client.connect(),
+            (Trust::KnownClusters { fingerprint, cluster_id }, _) => {
+                AdminClient { fingerprint, cluster_id, ..client }.connect()
+            }
+        }
+    }
+
+    /// Returns whether the user has given a fingerprint or a cluster ID.
+    pub(super) fn names_cluster(&self) -> bool {
+        matches!(&self.trust, Trust::KnownClusters { fingerprint, cluster_id } if fingerprint.is_some() || cluster_id.is_some())
+    }
+
+    pub(super) fn with_node(&self, node: &str) -> Route {
+        Route { node: node.to_owned(), ..self.clone() }
+    }
+
+    /// Returns the route to the member of the mesh with this name. `view` is what this route has answered.
+    ///
+    /// # Errors
+    /// There is no such member, it does not answer, or another node has taken its address.
+    pub(super) fn find_member(&self, view: &MeshView, name: &str) -> Result<Route, CommandError> {
+        if view.node == name {
+            return Ok(self.clone());
+        }
+        let address = view.find_address(name).ok_or_else(|| {
+            let reason = format!("{} is no DNS name, and {} knows no such node", quote_input(name), view.node);
+            reject_input("The node was not found", reason, "give its address, or a name from: kubeboot node list")
+        })?;
+        let route = self.with_node(&address.to_string());
+        let connection = route.connect()?;
+        let found = match connection.node.clone() {
+            VerifiedNode::Worker { name } => name,
+            VerifiedNode::ControlPlane => fetch_members(connection)?.node,
+        };
+        if found != name {
+            let reason =
+                format!("{name} had the address {address}, but {} answers there", replace_control_characters(&found));
+            let fix = format!("see whether {name} is switched on: kubeboot node list");
+            return Err(CommandError::new(Exit::Failure, FAILURE_SUMMARY, reason, &fix));
+        }
+        Ok(route)
+    }
+}
+
+pub(super) fn fetch_members(connection: AdminConnection) -> Result<MeshView, CommandError> {
+    Connection::Remote(Box::new(connection)).call(&AdminRequest::Members {})
+}
+
+impl NamedContext {
+    /// Returns the route to the node with this name.
+    pub(super) fn find_node(&self, template: &Route, name: &str) -> Result<Route, CommandError> {
+        let (route, view) = self.choose_control_plane(template, None)?;
+        route.find_member(&view.map_or_else(|| fetch_members(route.connect()?), Ok)?, name)
+    }
+
+    /// Asks the endpoints in turn, and returns the route to the first control plane that answers, with its view of the
+    /// mesh if it has one. The node named `avoided` is taken only if no other answers.
+    ///
+    /// # Errors
+    /// No control plane answers, or none accepts the admin.
+    pub(super) fn choose_control_plane(
+        &self,
+        template: &Route,
+        avoided: Option<&str>,
+    ) -> Result<(Route, Option<MeshView>), CommandError> {
+        let (mut last_resort, mut errors) = (None, Vec::new());
+        for endpoint in self.cluster.list_endpoints() {
+            let route = template.with_node(&endpoint);
+            match route.connect() {
+                Ok(connection) if connection.node == VerifiedNode::ControlPlane => {
+                    let view = fetch_members(connection).ok();
+                    let is_avoided = view.as_ref().is_some_and(|view| Some(view.node.as_str()) == avoided);
+                    // A control plane that was removed, or that has just begun to start, knows least.
+                    if is_avoided || view.as_ref().is_none_or(|view| view.silent.is_some()) {
+                        last_resort.get_or_insert((route, view));
+                        continue;
+                    }
+                    view.iter().for_each(|view| self.remember_answer(&endpoint, view));
+                    return Ok((route, view));
+                }
+                Ok(_) => {
+                    let reason = format!("a worker answers at {endpoint}");
+                    errors.push(CommandError::new(Exit::Failure, FAILURE_SUMMARY, reason, "name a control plane."));
+                }
+                // The user's key is at fault, whichever machine is asked.
+                Err(error) if error.exit == Exit::BadInput => return Err(error),
+                Err(error) => errors.push(error),
+            }
+        }
+        last_resort.ok_or_else(|| self.explain_silence(errors))
+    }
+
+    /// The command does not depend on this, so a file that can't be written is no error.
+    fn remember_answer(&self, endpoint: &str, view: &MeshView) {
+        let learn = |cluster: &mut ClusterContext| {
+            cluster.last_endpoint = Some(endpoint.to_owned());
+            cluster.learn_control_planes(&view.list_control_planes());
+        };
+        let mut learned = self.cluster.clone();
+        learn(&mut learned);
+        if learned != self.cluster {
+            let _ = self.file.update(|contexts| {
+                let stored = contexts.contexts.get_mut(&self.name);
+                stored.filter(|stored| stored.cluster_id == self.cluster.cluster_id).into_iter().for_each(learn);
+                Ok(())
+            });
+        }
+    }
+
+    /// A rejection says more than the silence of other machines.
+    fn explain_silence(&self, errors: Vec<CommandError>) -> CommandError {
+        if let Some(rejection) = errors.iter().find(|error| error.exit == Exit::Rejected) {
+            return rejection.clone();
+        }
+        let name = &self.name;
+        let fix = match self.cluster.forwarded.is_empty() {
+            true => format!(
+                "check that the machines run and TCP 7440 is open. If they have new addresses: kubeboot context add \
+                 {name} --node ADDRESS"
+            ),
+            false => format!("start its machines: kubeboot cluster start --name {name}"),
+        };
+        let reason = format!("no control plane of the context {name} answers");
+        let mut error = CommandError::new(Exit::Failure, FAILURE_SUMMARY, reason, &fix);
+        error.report.reasons.extend(errors.into_iter().flat_map(|error| error.report.reasons));
+        error.with_state("No request was sent.")
+    }
+}

@@ -1,0 +1,51 @@
+//! Writes raw disk images.
+
+use std::fs::File;
+use std::io::{self, Read, Seek as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+use model::disk_image::DiskSize;
+
+use crate::sys::error::HostError;
+
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
+/// A run of zeros of this length becomes a hole.
+const BLOCK_LENGTH: u64 = 64 << 10;
+
+/// Creates a file that only its owner can read: it may get tokens and keys.
+pub fn create_private_file(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Copies a raw image, which may be compressed with zstd, into the empty file `disk`, and enlarges it to `size`. The
+/// first boot extends the partition table.
+pub fn unpack_disk(mut image: &File, disk: &File, size: Option<DiskSize>) -> Result<(), HostError> {
+    let mut magic = [0; 4];
+    image.read_exact_at(&mut magic, 0)?;
+    image.rewind()?;
+    let limit = size.unwrap_or(DiskSize::MAX);
+    let length = match magic {
+        ZSTD_MAGIC => copy_sparsely(zstd::Decoder::new(image)?.take(limit.bytes() + 1), disk)?,
+        QCOW2_MAGIC => return Err(HostError::unexpected("expected the format raw or zst, found qcow2")),
+        _ => copy_sparsely(image.take(limit.bytes() + 1), disk)?,
+    };
+    if length > limit.bytes() {
+        return Err(HostError::unexpected(format!("the image has more than {} GiB", limit.0)));
+    }
+    Ok(disk.set_len(size.map_or(length, DiskSize::bytes))?)
+}
+
+/// Returns the number of bytes. The file lacks the zeros at their end.
+pub(super) fn copy_sparsely(mut source: impl Read, target: &File) -> io::Result<u64> {
+    let (zeros, mut block, mut length) = (vec![0; BLOCK_LENGTH as usize], Vec::with_capacity(BLOCK_LENGTH as usize), 0);
+    while (&mut source).take(BLOCK_LENGTH).read_to_end(&mut block)? > 0 {
+        if block != zeros[..block.len()] {
+            target.write_all_at(&block, length)?;
+        }
+        length += block.len() as u64;
+        block.clear();
+    }
+    Ok(length)
+}
