@@ -128,7 +128,6 @@ impl Backend for QemuBackend {
             network,
             volumes: spec.volumes.iter().map(|volume| drive(&volume.path, !volume.is_writable)).collect(),
             folder: spec.log_folder.clone(),
-            has_terminal: false,
             // A reboot ends the process. The test starts it again, possibly with other kernel parameters.
             extra_arguments: vec!["-no-reboot".into()],
             slow_clock,

@@ -1,44 +1,37 @@
 //! Builds the OS image: runs mkosi on a copy of `image/mkosi`, with the units, kubeboot and the factory release
 //! added.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
+pub use model::disk_image::Platform;
+use model::disk_image::pe;
 use model::release::manifest::OsImageInfo;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
-use crate::kubeboot_binary::{BuildProfile, build_kubeboot};
+use crate::kubeboot_binary::BuildProfile;
 use crate::progress::Progress;
-use crate::release::{OS_LEVELS, ReleaseInputs, build_release};
+use crate::release::{OS_LEVELS, ReleaseInputs, prepare_factory_release};
 use crate::sbom::{self, DebianPackages};
 use crate::secure_boot::SecureBootKey;
-use crate::signing_keys::SigningKeyStore;
 use crate::tools_tree::ToolsTree;
-use crate::{command, debian_mirrors, pe};
+use crate::{command, debian_mirrors};
 
 /// The Debian release of the image. `image/mkosi/mkosi.conf` names the same one.
 const DEBIAN_SUITE: &str = "trixie";
 const PACKAGES_FILE: &str = "packages.json";
+/// The lists of source packages that the scripts in `image/mkosi` write.
+const SOURCE_LISTS: [&str; 3] = ["kubeboot.sources", "initrd.sources", "nfs.sources"];
 
-/// The kind of machine that the image is for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Platform {
-    /// Virtual machines: with a guest agent, and without drivers for graphics cards.
-    Vm,
-    /// Bare metal: with microcode and firmware; it also boots from RAID controllers, USB and eMMC.
-    Metal,
-}
-
-impl Platform {
-    /// The maximum size of a compressed image, in bytes. Partitions with room for later images add nothing to it.
-    fn max_download_bytes(self) -> u64 {
-        match self {
-            Platform::Vm => 300 << 20,
-            Platform::Metal => 340 << 20,
-        }
+/// Returns the maximum size of a compressed image, in bytes. Partitions with room for later images add nothing to it.
+fn limit_download(platform: Platform) -> u64 {
+    match platform {
+        Platform::Vm => 300 << 20,
+        Platform::Metal => 340 << 20,
     }
 }
 
@@ -159,6 +152,13 @@ impl OsImage {
         Ok(serde_json::from_slice(&fs::read(&path).with_context(|| format!("Cannot read {}", path.display()))?)?)
     }
 
+    /// Reads the source packages of the image and its initrd, as `NAME=VERSION`.
+    pub(crate) fn read_sources(&self) -> Result<BTreeSet<String>> {
+        let read = |name| fs::read_to_string(self.folder.join(name)).with_context(|| format!("Cannot read {name}"));
+        let text = SOURCE_LISTS.into_iter().map(read).collect::<Result<String>>()?.replace([' ', '(', ')'], "");
+        Ok(text.split([',', '\n']).filter(|source| !source.is_empty()).map(str::to_owned).collect())
+    }
+
     /// The image's folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
@@ -198,26 +198,18 @@ pub fn build_image_with_release(
     options: &ImageOptions,
     progress: &mut Progress,
 ) -> Result<OsImage> {
-    let release = build_release(cache, release_inputs)?;
+    let release = prepare_factory_release(cache, release_inputs)?;
     progress.finish_step(&format!("release {}", release.manifest.version));
     let image_inputs = ImageInputs {
         options: options.clone(),
-        kubeboot: build_kubeboot(cache, release_inputs.profile)?,
+        kubeboot: release.kubeboot,
         profile: release_inputs.profile,
         release: release.path,
-        release_keys: SigningKeyStore::open(cache)?.list_unrevoked_keys(&release_inputs.revoked_keys)?,
+        release_keys: release.keys,
     };
-    open_factory_release(&image_inputs)?;
     let image = build_image(cache, tools, &image_inputs)?;
     progress.finish_step("disk image");
     Ok(image)
-}
-
-/// An image that does not trust its own release would never become a node.
-fn open_factory_release(inputs: &ImageInputs) -> Result<()> {
-    let keys = model::release::ReleaseKeys::parse(&inputs.release_keys)?;
-    let release = model::release::read_release(&mut fs::File::open(&inputs.release)?, &keys);
-    release.map(drop).context("The image would not run its own release. Fix: choose a --key that is not revoked")
 }
 
 /// Compresses a disk and returns the compressed size in bytes.
@@ -333,7 +325,8 @@ fn record_packages(work: &Path, folder: &Path, is_new_version: bool) -> Result<(
 
 /// Moves mkosi's results to where [`OsImage`] expects them.
 fn collect_mkosi_output(output: &Path, folder: &Path) -> Result<()> {
-    for (from, to) in [("kubeboot.raw", "disk.raw"), ("kubeboot.vmlinuz", "vmlinuz"), ("kubeboot.initrd", "initrd")] {
+    let renamed = [("kubeboot.raw", "disk.raw"), ("kubeboot.vmlinuz", "vmlinuz"), ("kubeboot.initrd", "initrd")];
+    for (from, to) in renamed.into_iter().chain(SOURCE_LISTS.map(|name| (name, name))) {
         let (from, to) = (output.join(from), folder.join(to));
         fs::rename(&from, &to).with_context(|| format!("Cannot rename {} to {}", from.display(), to.display()))?;
     }
@@ -349,11 +342,11 @@ fn collect_mkosi_output(output: &Path, folder: &Path) -> Result<()> {
 /// Returns an error if the compressed image is too large.
 fn check_download_size(bytes: u64, platform: Platform) -> Result<()> {
     ensure!(
-        bytes <= platform.max_download_bytes(),
+        bytes <= limit_download(platform),
         "The compressed image has {} MiB, and may have at most {}. Fix: leave out packages (image/mkosi/mkosi.conf) or \
          files (RemoveFiles= there)",
         bytes.div_ceil(1 << 20),
-        platform.max_download_bytes() >> 20
+        limit_download(platform) >> 20
     );
     Ok(())
 }

@@ -6,6 +6,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+pub use model::disk_image::InstallerFormat;
+use model::disk_image::pe;
+use model::disk_image::user_data::SCRIPT_LINE;
 use model::install::payload::{self, PayloadFile, PayloadManifest};
 use model::paths;
 
@@ -15,22 +18,13 @@ use crate::export::copy_disk;
 use crate::image::{ImageOptions, OsImage, copy_tree, install_file};
 use crate::os_upgrade::extract_files;
 use crate::tools_tree::ToolsTree;
-use crate::{bios_notice, find_repository_root, pe};
+use crate::{bios_notice, find_repository_root};
 
 const MEBIBYTE: u64 = 1 << 20;
 /// The name of the unified kernel image. iPXE passes it as the first kernel parameter, so it can't be `kubeboot.efi`.
 const KERNEL_IMAGE: &str = "installer.efi";
 /// bootctl writes these two copies of the boot loader.
 const BOOT_LOADERS: [&str; 2] = ["EFI/systemd/systemd-bootx64.efi", "EFI/BOOT/BOOTX64.EFI"];
-
-/// How a machine gets the installer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum InstallerFormat {
-    /// An installer for a USB stick or a virtual CD; needs --platform metal
-    Iso,
-    /// A folder with an installer for UEFI HTTP boot, PXE and iPXE; needs --platform metal
-    Netboot,
-}
 
 /// A build's working directory, in the cache.
 struct Workspace<'a> {
@@ -191,7 +185,7 @@ fn write_iso(work: &Workspace<'_>, label: &str, target: &Path) -> Result<()> {
                 -e --interval:appended_partition_2:all:: -no-emul-boot";
     work.run("xorriso", &format!("-as mkisofs -quiet -r -J -V {label} {boot} -o installer.iso iso"))?;
     bios_notice::write_bios_notice(&work.folder.join("installer.iso"))?;
-    copy_disk(&work.folder.join("installer.iso"), target, None)
+    copy_disk(&work.folder.join("installer.iso"), target)
 }
 
 fn write_netboot_files(work: &Workspace<'_>, command_line: &str, target: &Path) -> Result<()> {
@@ -205,7 +199,7 @@ fn write_netboot_files(work: &Workspace<'_>, command_line: &str, target: &Path) 
         return Ok(());
     }
     let text = format!(
-        "#!ipxe\n# Add settings to the next line, such as kubeboot.install.disk=auto kubeboot.role=worker\nset settings\n\
+        "#!ipxe\n# Add settings to the next line, such as kubeboot.install.disk=auto kubeboot.role=worker{SCRIPT_LINE}\
          isset ${{ip}} || dhcp\nchain {KERNEL_IMAGE} {command_line} ${{settings}}\n"
     );
     fs::write(&script, text).with_context(|| format!("Cannot write {}", script.display()))

@@ -1,4 +1,4 @@
-//! The program behind `image/build`, `image/boot` and `image/release`.
+//! The program behind `image/build`, `image/boot`, `image/release` and `image/publish`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -11,23 +11,28 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use image_builder::boot::{self, AdminPrograms, ClusterParameters};
+use image_builder::boot;
 use image_builder::cache::Cache;
 use image_builder::components::{ComponentSource, collect_components};
 use image_builder::export::{DiskFormat, DiskSize, export_disk};
 use image_builder::host::{parse_output_path, require_root};
 use image_builder::image::{self, ImageOptions, OsImage, Platform};
 use image_builder::installer::{InstallerFormat, write_installer};
-use image_builder::kubeboot_binary::{BuildProfile, build_kubeboot};
+use image_builder::kubeboot_binary::BuildProfile;
 use image_builder::os_upgrade::pack_os_image;
 use image_builder::parallel::build_programs;
 use image_builder::progress::{Progress, announce_work};
-use image_builder::release::{ReleaseInputs, build_release, read_clock, render_size_table, write_channel_index};
-use image_builder::sbom::{DebianPackages, list_release_packages, write_sbom};
+use image_builder::publish::{Publication, publish, renew_index};
+use image_builder::release::{
+    FinishedRelease, ReleaseInputs, build_release, prepare_factory_release, read_clock, read_packages,
+    render_size_table, write_channel_index,
+};
+use image_builder::sbom::{DebianPackages, write_sbom};
 use image_builder::secure_boot::{Enrolment, SecureBootKey};
 use image_builder::signing_keys::{SigningKeyName, SigningKeyStore};
 use image_builder::tools_tree::{self, ToolsTree};
 use model::release::ReleaseVersion;
+use model::release::distributor::parse_folder_url;
 use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
 
@@ -63,6 +68,13 @@ enum Command {
         #[arg(long, value_enum, default_value = "a")]
         key: SigningKeyName,
     },
+    /// Add a release, OS images, installers and the command to a folder for a web server, and sign its index
+    #[command(after_help = "Examples:\n  \
+        image/publish www --url https://mirror.example.org/kubeboot\n  \
+        image/publish www --url https://mirror.example.org/kubeboot --build 2 --os-version 2\n  \
+        image/publish www --renew    before the index expires, after 90 days\n\n\
+        KUBEBOOT_SIGNING_KEYS names the folder with the keys. Without --platform, both get an OS image.")]
+    Publish(PublishArgs),
     /// Add a version of Kubernetes to image/components/versions.toml, for --kubernetes
     Pin {
         /// Such as 1.38.0
@@ -78,6 +90,7 @@ enum Command {
         image/build --format qcow2 --size 20G --output k.qcow2    for Proxmox or libvirt\n  \
         image/build --format zst --output kubeboot.raw.zst        to offer for download\n  \
         image/build --os-version 2 --format upgrade --output os-2.release    for kubeboot upgrade\n  \
+        image/build --release kubeboot-1.37.2-1.release --trust-keys release.pub --package lvm2    without compiling\n  \
         image/build --profile debug --format qcow2 --output k.qcow2")]
     Image(BuildArgs),
     /// Boot the disk image and wait until its node is Ready
@@ -139,9 +152,9 @@ struct ReleaseArgs {
 
 #[derive(Debug, Args)]
 struct ImageArgs {
-    /// Kind of machine that the image is for
-    #[arg(long, value_enum, default_value_t = Platform::Vm)]
-    platform: Platform,
+    /// Kind of machine that the image is for [default: vm]
+    #[arg(long, value_enum)]
+    platform: Option<Platform>,
     /// `debug` adds a shell on the serial console and an ssh server
     #[arg(long, value_enum, value_name = "NAME")]
     profile: Option<Profile>,
@@ -171,6 +184,22 @@ struct ImageArgs {
     no_enrolment: bool,
     #[command(flatten)]
     release: ReleaseArgs,
+    #[command(flatten)]
+    finished: FinishedRelease,
+}
+
+#[derive(Debug, Args)]
+struct PublishArgs {
+    /// The folder. It gets one folder for each architecture, and keeps what it has
+    folder: PathBuf,
+    /// The URL at which a web server offers that folder. The published command knows it, and the keys
+    #[arg(long, required_unless_present = "renew", value_parser = parse_folder_url)]
+    url: Option<String>,
+    /// Only sign the index anew, and build nothing
+    #[arg(long, conflicts_with_all = ["url", "build", "os_version", "kubernetes", "release_file"])]
+    renew: bool,
+    #[command(flatten)]
+    image: ImageArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -243,7 +272,7 @@ impl BuildArgs {
             (Format::Upgrade | Format::Installer(_), _, Some(_)) => {
                 "this --format writes no disk, so it has no --size\n"
             }
-            (Format::Installer(_), ..) if self.image.platform != Platform::Metal => {
+            (Format::Installer(_), ..) if self.image.platform != Some(Platform::Metal) => {
                 "an installer needs --platform metal\n"
             }
             (Format::Disk(DiskFormat::Raw), ..) | (_, Some(_), _) => return Ok(()),
@@ -276,11 +305,15 @@ impl ImageArgs {
         if self.no_enrolment { Enrolment::Off } else { self.enrolment.unwrap_or_default() }
     }
 
+    fn to_release_inputs(&self) -> ReleaseInputs {
+        ReleaseInputs { finished: self.finished.clone(), ..self.release.clone().into() }
+    }
+
     fn to_options(&self) -> Result<ImageOptions> {
         let key = self.secure_boot_key.as_ref().zip(self.secure_boot_certificate.as_ref());
         let key = key.map(|(key, certificate)| SecureBootKey::open(key, certificate)).transpose()?;
         Ok(ImageOptions {
-            platform: self.platform,
+            platform: self.platform.unwrap_or(Platform::Vm),
             debug: self.profile == Some(Profile::Debug),
             version: self.os_version,
             kernel_parameters: self.kernel_parameters.clone(),
@@ -326,6 +359,7 @@ impl From<ReleaseArgs> for ReleaseInputs {
             removed_apis,
             signing_key,
             profile: if quick { BuildProfile::Quick } else { BuildProfile::Shipped },
+            finished: FinishedRelease::default(),
         }
     }
 }
@@ -362,7 +396,7 @@ fn run_command(command: Command) -> Result<()> {
             progress.finish_step(&format!("release {}", release.manifest.version));
             if let Some(path) = &output {
                 std::fs::copy(&release.path, path).with_context(|| format!("Cannot write {}", path.display()))?;
-                let packages = list_release_packages(&collect_components(&cache, &inputs.source)?)?;
+                let packages = read_packages(&release.notices)?;
                 let version = release.manifest.version.to_string();
                 write_sbom(path, ("kubeboot-release", &version), packages, &DebianPackages::new())?;
             } else {
@@ -380,6 +414,7 @@ fn run_command(command: Command) -> Result<()> {
                 println!("{}\t{}", entry.version, entry.name);
             }
         }
+        Command::Publish(args) => publish_folder(&cache, args, &mut progress)?,
         Command::Tools => println!("{}", ToolsTree::ensure(&cache)?.root().display()),
         Command::Image(args) => {
             args.validate().unwrap_or_else(|error| error.exit());
@@ -389,37 +424,48 @@ fn run_command(command: Command) -> Result<()> {
             args.image.release.quick = args.is_quick();
             let BootArgs { image: args, options, .. } = args;
             // Check the parameters first: building can take half an hour.
-            let parameters = ClusterParameters::prepare(&options.parameters, options.workers)?;
+            options.check_parameters()?;
             let (tools, image) = build_image(&cache, &args, &mut progress)?;
-            let ReleaseInputs { source, profile, .. } = args.release.into();
-            let kubectl = collect_components(&cache, &source)?.files.remove("bin/kubectl");
-            let programs = AdminPrograms {
-                kubectl: std::path::absolute(kubectl.context("The release has no kubectl")?)?,
-                kubeboot: build_kubeboot(&cache, profile)?,
-            };
-            boot::boot_machines(&cache, &tools, &image, &options, parameters, &programs, progress)?;
+            let release = prepare_factory_release(&cache, &args.to_release_inputs())?;
+            boot::boot_machines(&cache, &tools, &image, &release, &options, &progress)?;
         }
     }
     Ok(())
+}
+
+fn publish_folder(cache: &Cache, args: PublishArgs, progress: &mut Progress) -> Result<()> {
+    let Some(url) = args.url else { return renew_index(cache, &args.folder, args.image.release.key) };
+    require_root("build an image")?;
+    let options = args.image.to_options()?;
+    anyhow::ensure!(!options.debug, "A debug image has a login, so it is not published. Fix: leave out --profile");
+    anyhow::ensure!(
+        !model::settings::url_has_credentials(&url),
+        "Everybody could read a password in the published files. Fix: leave it out of --url"
+    );
+    let platforms = args.image.platform.map_or(vec![Platform::Vm, Platform::Metal], |platform| vec![platform]);
+    let images = platforms.into_iter().map(|platform| ImageOptions { platform, ..options.clone() }).collect();
+    let publication = Publication { folder: args.folder, url, release: args.image.to_release_inputs(), images };
+    announce_work("building what the folder lacks", || publish(cache, &publication, progress))
 }
 
 /// Builds the image, writes it in the format that `args` name, and returns its path.
 fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Result<PathBuf> {
     let (tools, image) = build_image(cache, &args.image, progress)?;
     let Some(output) = args.output else { return Ok(image.disk()) };
-    let packages = list_release_packages(&collect_components(cache, &args.image.release.source.clone().into())?)?;
+    let inputs = args.image.to_release_inputs();
+    let release = prepare_factory_release(cache, &inputs)?;
     let version = args.image.os_version.to_string();
     match args.format {
         Format::Upgrade => {
             let options = args.image.to_options()?;
-            pack_os_image(cache, &tools, &image, &args.image.release.into(), &options, &output)?;
+            pack_os_image(cache, &tools, &image, &inputs, &options, &output)?;
         }
         Format::Installer(format) => {
             write_installer(cache, &tools, &image, &args.image.to_options()?, format, &output)?
         }
         Format::Disk(format) => {
             let size = args.size.or(format.default_size());
-            export_disk(cache, &tools, &image.disk(), format, size, &output)?;
+            export_disk(cache, &tools, &release.kubeboot, &image.disk(), (format, size), &output)?;
             if size.is_none() {
                 eprintln!(
                     "       a node needs {} GiB: put the image on a larger disk, or give --size",
@@ -429,14 +475,14 @@ fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Resul
         }
     }
     let described = if output.is_dir() { output.join("installer.efi") } else { output.clone() };
-    write_sbom(&described, ("kubeboot-os", &version), packages, &image.packages()?)?;
+    write_sbom(&described, ("kubeboot-os", &version), release.packages, &image.packages()?)?;
     progress.finish_step("copy of the disk image");
     Ok(output)
 }
 
 fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Result<(ToolsTree, OsImage)> {
     require_root("build an image")?;
-    let (inputs, options) = (args.release.clone().into(), args.to_options()?);
+    let (inputs, options) = (args.to_release_inputs(), args.to_options()?);
     if let Some(warning) = args.select_enrolment().warning().filter(|_| options.secure_boot.is_some()) {
         eprintln!("[warn] {warning}");
     }

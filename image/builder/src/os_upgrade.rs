@@ -12,9 +12,8 @@ use model::release::manifest::{OsImageInfo, ReleaseManifest};
 
 use crate::cache::{Cache, hash_file};
 use crate::command;
-use crate::components::collect_components;
 use crate::image::{ImageOptions, OsImage};
-use crate::release::{ReleaseInputs, assemble, build_manifest};
+use crate::release::{ReleaseInputs, assemble, prepare_factory_release};
 use crate::signing_keys::SigningKeyStore;
 use crate::tools_tree::ToolsTree;
 
@@ -47,15 +46,18 @@ pub fn pack_os_image(
     command::run_command(&mut mkfs, "pack the OS image")?;
     let sha256 = hash_file(&erofs)?.parse()?;
     let (assembled, keys) = (assemble::pad_and_hash_image(erofs, sha256)?, SigningKeyStore::open(cache)?);
+    let factory = prepare_factory_release(cache, release)?;
     let manifest = ReleaseManifest {
+        erofs: assembled.describe_image(),
+        verity: assembled.describe_hash_tree(),
         os_image: Some(OsImageInfo {
-            keys: ReleaseKeys::parse(&keys.list_unrevoked_keys(&release.revoked_keys)?)?.ids(),
+            keys: ReleaseKeys::parse(&factory.keys)?.ids(),
             root_hash: OsImageInfo::parse_root_hash(&image.command_line()?),
             ..options.describe_image()
         }),
         needs_reboot: true,
         removed_apis: Vec::new(),
-        ..build_manifest(&collect_components(cache, &release.source)?, release, &assembled)?
+        ..factory.manifest
     };
     let bytes = manifest.to_bytes()?;
     let signature = keys.sign(release.signing_key, &bytes, &format!("kubeboot {}", manifest.target_version()))?;

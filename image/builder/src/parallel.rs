@@ -13,11 +13,15 @@ use crate::tools_tree::ToolsTree;
 
 type Build<'a> = Box<dyn FnOnce() -> Result<()> + Send + 'a>;
 
-/// Builds the programs of a release into the cache, and the tools tree if `needs_tools`.
+/// Builds the programs of a release into the cache, and the tools tree if `needs_tools`. A finished release
+/// needs none.
 ///
 /// # Errors
 /// A build failed.
 pub fn build_programs(cache: &Cache, inputs: &ReleaseInputs, needs_tools: bool) -> Result<()> {
+    if inputs.finished.file.is_some() {
+        return Ok(());
+    }
     let mut builds: VecDeque<Build<'_>> = VecDeque::new();
     for group in COMPONENT_GROUPS {
         builds.push_back(Box::new(|| build_component_group(cache, &inputs.source, group)));

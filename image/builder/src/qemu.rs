@@ -11,6 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
+pub use model::local_cluster::qemu::Accelerator;
+use model::local_cluster::qemu::{
+    EMULATION_KERNEL_PARAMETER, KVM_PROBE_ARGUMENTS, KVM_PROBE_TIMEOUT, MISSING_ROOT_MESSAGE, escape_commas,
+};
 use serde_json::{Value, json};
 
 use crate::cache::{Cache, CacheKey, EntryCheck};
@@ -21,27 +25,6 @@ use crate::tools_tree::ToolsTree;
 /// The log of the first serial port, in the machine's folder.
 const CONSOLE_LOG: &str = "console.log";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The last message of a kernel without a root file system.
-const MISSING_ROOT_MESSAGE: &str = "Unable to mount root fs";
-/// Go's runtime sleeps for 20 µs at a time, and each switch between processes empties the emulator's caches. With
-/// the first parameter, sleepers wake together at the next tick. The second skips a test of the timer that a busy host
-/// makes fail. The third trades protection against speculation for speed: these machines are for trials.
-const EMULATION_KERNEL_PARAMETER: &str = "highres=off no_timer_check mitigations=off";
-/// The level x86-64-v2, with arithmetic for large numbers. Programs prefer AES, AVX and string instructions if they are
-/// offered, but emulated, those are slower than plain code.
-const EMULATED_PROCESSOR: &str =
-    "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+bmi1,+bmi2,+adx,+movbe,+rdrand,+fsgsbase,+x2apic";
-
-/// What runs the guest's instructions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Accelerator {
-    /// The processor's own virtualization.
-    Kvm,
-    /// Emulation: some ten times slower.
-    Tcg,
-}
 
 /// How the machine boots.
 #[derive(Debug, Clone)]
@@ -121,9 +104,6 @@ pub struct MachineConfig {
     /// The folder for the machine's files: `console.log` (first serial port), `report.jsonl` (second), `qemu.log`,
     /// and the files of the credentials while it runs. The caller creates the folder.
     pub folder: PathBuf,
-    /// Whether a person can type on the console. If so, `console` in the folder is a terminal device. The log is
-    /// written in any case.
-    pub has_terminal: bool,
     /// Further arguments for QEMU.
     pub extra_arguments: Vec<String>,
     /// With it, the machine's time passes more slowly than the host's.
@@ -196,10 +176,7 @@ impl MachineConfig {
     }
 
     fn add_hardware_arguments(&self, arguments: &mut Arguments) {
-        let (accelerator, processor) = match self.accelerator {
-            Accelerator::Kvm => ("kvm", "host"),
-            Accelerator::Tcg => ("tcg,thread=multi", EMULATED_PROCESSOR),
-        };
+        let (accelerator, processor) = self.accelerator.choose_processor();
         arguments.flag("-nodefaults").flag("-no-user-config");
         arguments.option("-machine", self.hardware.machine_type()).option("-accel", accelerator);
         arguments.option("-cpu", processor).option("-smp", self.cpus.to_string());
@@ -207,11 +184,7 @@ impl MachineConfig {
         arguments.option("-qmp", "stdio").option("-run-with", "exit-with-parent=on");
         arguments.option("-device", "virtio-rng-pci").option("-device", "i6300esb").option("-action", "watchdog=reset");
         let folder = escape_commas(&self.folder.display().to_string());
-        let console = if self.has_terminal {
-            format!("pty,id=console,path={folder}/console,logfile={folder}/{CONSOLE_LOG},logappend=on")
-        } else {
-            format!("file,id=console,path={folder}/{CONSOLE_LOG},append=on")
-        };
+        let console = format!("file,id=console,path={folder}/{CONSOLE_LOG},append=on");
         if self.hardware.has_serial_console {
             arguments.option("-chardev", console).option("-device", "isa-serial,chardev=console,index=0");
         }
@@ -310,15 +283,9 @@ impl Arguments {
     }
 }
 
-/// Escapes a value for one of QEMU's comma-separated lists.
-pub(crate) fn escape_commas(value: &str) -> String {
-    value.replace(',', ",,")
-}
-
 /// Returns the SMBIOS type 11 string that contains a credential (systemd.system-credentials(7)).
 fn format_credential(name: &str, value: &[u8]) -> String {
-    let encoded = base64::engine::general_purpose::STANDARD.encode(value);
-    format!("io.systemd.credential.binary:{name}={encoded}")
+    format!("io.systemd.credential.binary:{name}={}", base64::engine::general_purpose::STANDARD.encode(value))
 }
 
 /// Creates a log that only its owner can read, unless it exists: a founder's console shows a token.
@@ -502,8 +469,7 @@ pub fn detect_accelerator(cache: &Cache, tools: &ToolsTree, kernel: &Path) -> Re
 /// Returns whether a kernel under KVM starts and reports that it has no root file system.
 fn kernel_starts_under_kvm(tools: &ToolsTree, kernel: &Path, console: &Path) -> Result<bool> {
     let mut command = tools.command("qemu-system-x86_64");
-    command.args(["-nodefaults", "-no-user-config", "-machine", "q35", "-accel", "kvm", "-cpu", "host", "-m", "256"]);
-    command.args(["-display", "none", "-no-reboot", "-append", "console=ttyS0 panic=-1", "-serial"]);
+    command.args(KVM_PROBE_ARGUMENTS).arg("-serial");
     command.arg(format!("file:{}", escape_commas(&console.display().to_string()))).arg("-kernel").arg(kernel);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().context("Cannot start QEMU to probe KVM")?;
@@ -531,11 +497,6 @@ mod tests {
         fs::write(&log, "kubeboot.token=").unwrap();
         create_private_log(&log).unwrap();
         assert_eq!(fs::read_to_string(&log).unwrap(), "kubeboot.token=");
-    }
-
-    #[test]
-    fn commas_are_doubled() {
-        assert_eq!(escape_commas("a,b"), "a,,b");
     }
 
     #[test]

@@ -12,17 +12,17 @@ use crate::command::capture_output;
 use crate::components::Components;
 
 /// A package, by the parts of its package URL.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct Package {
     /// The type, with Debian's namespace: `golang`, `cargo` or `deb/debian`.
-    kind: &'static str,
-    name: String,
-    version: String,
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    pub(crate) version: String,
 }
 
 impl Package {
-    fn new(kind: &'static str, name: &str, version: &str) -> Self {
-        Self { kind, name: name.to_owned(), version: version.to_owned() }
+    pub(crate) fn new(kind: &str, name: &str, version: &str) -> Self {
+        Self { kind: kind.to_owned(), name: name.to_owned(), version: version.to_owned() }
     }
 }
 

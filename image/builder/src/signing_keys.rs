@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
-use model::release::signature::{KeyId, PublicSigningKey};
+use model::release::signature::{KeyId, PublicSigningKey, decode_plain_secret_key};
 use zeroize::Zeroizing;
 
 use crate::cache::Cache;
@@ -56,7 +56,24 @@ impl SigningKeyStore {
         Self::open_at(cache.signing_keys(), &cache.root().join("keys"))
     }
 
-    /// Does the same in another folder, as on another computer.
+    /// Opens the keys, and generates none: a publisher's keys are made on purpose.
+    ///
+    /// # Errors
+    /// There are no keys, or as [`open`](Self::open).
+    pub fn open_existing(cache: &Cache) -> Result<Self> {
+        let location = cache.signing_keys();
+        let has_both = |folder: &Path| SigningKeyName::ALL.iter().all(|name| folder.join(name.file_name()).exists());
+        let is_complete = has_both(&location.folder) || (!location.is_chosen && has_both(&cache.root().join("keys")));
+        ensure!(
+            is_complete || location.secret_file.is_some(),
+            "{} lacks a signing key. Fix: name the folder with your keys in {FOLDER_VARIABLE}, and if one is kept \
+             offline, the other in {SECRET_FILE_VARIABLE}. CONTRIBUTING.md says how to create them",
+            location.folder.display()
+        );
+        Self::open(cache)
+    }
+
+    /// Does the same as [`open`](Self::open) in another folder, as on another computer.
     ///
     /// # Errors
     /// A key cannot be generated or written.
@@ -197,8 +214,13 @@ impl SigningKeyStore {
         let path = self.secret_key_path(name);
         let text =
             fs::read_to_string(&path).map(Zeroizing::new).with_context(|| format!("Cannot read {}", path.display()))?;
-        SecretKeyBox::from_string(&text).and_then(SecretKeyBox::into_unencrypted_secret_key).map_err(|error| {
-            anyhow!("{} is not a signing key: {error}. Fix: restore it from your backup", path.display())
+        let plain = decode_plain_secret_key(&text).map(|bytes| SecretKey::from_bytes(&bytes));
+        let open = || SecretKeyBox::from_string(&text).and_then(SecretKeyBox::into_unencrypted_secret_key);
+        plain.unwrap_or_else(open).map_err(|error| {
+            anyhow!(
+                "{} is not a signing key without a password: {error}. Fix: restore it from your backup",
+                path.display()
+            )
         })
     }
 }
@@ -304,6 +326,27 @@ mod tests {
         assert!(error.contains("names no file") && secret.lines().all(|line| !error.contains(line)), "{error}");
         assert!(open(None).unwrap_err().contains("has no secret key"));
         assert_eq!(fs::read_dir(public.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn keys_of_minisign_sign_what_minisign_verifies_and_a_publisher_gets_no_new_key() {
+        crate::host::ensure_packages(&["minisign"]).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let (cache, keys) = (Cache::at(folder.path().to_owned()).unwrap(), folder.path().join("keys"));
+        let run = |script: &str| {
+            crate::command::run_command(
+                std::process::Command::new("sh").args(["-ec", script]).current_dir(&keys),
+                script,
+            )
+            .unwrap();
+        };
+        fs::create_dir(&keys).unwrap();
+        run("minisign -G -W -s release-a.key -p a.pub");
+        assert!(SigningKeyStore::open_existing(&cache).unwrap_err().to_string().contains("lacks a signing key"));
+        run("minisign -G -W -s release-b.key -p b.pub; printf message >file");
+        let signature = SigningKeyStore::open_existing(&cache).unwrap().sign(SigningKeyName::B, b"message", "test");
+        fs::write(keys.join("file.minisig"), signature.unwrap()).unwrap();
+        run("minisign -V -m file -p b.pub");
     }
 
     #[test]

@@ -127,11 +127,11 @@ fn build_tree_command(root: &Path, mode: MountMode, program: &str) -> Command {
     command
 }
 
-/// Installs a small Debian sid with further packages into `root`. None of their services is started.
+/// Installs a small Debian of this suite with further packages into `root`. None of their services is started.
 ///
 /// # Errors
 /// The mirror cannot be reached, or lacks a package.
-pub fn run_debootstrap(root: &Path, packages: &[&str]) -> Result<()> {
+pub fn run_debootstrap(root: &Path, suite: &str, packages: &[&str]) -> Result<()> {
     host::ensure_packages(&["debootstrap", "debian-archive-keyring"])?;
     let mirrors = debian_mirrors::read_host_mirrors()?;
     let mut debootstrap = Command::new("debootstrap");
@@ -139,13 +139,13 @@ pub fn run_debootstrap(root: &Path, packages: &[&str]) -> Result<()> {
     if !packages.is_empty() {
         debootstrap.arg(format!("--include={}", packages.join(",")));
     }
-    debootstrap.arg("sid").arg(root).args(mirrors.as_ref().map(|mirrors| &mirrors.archive_url));
+    debootstrap.arg(suite).arg(root).args(mirrors.as_ref().map(|mirrors| &mirrors.archive_url));
     command::run_command(&mut debootstrap, "install a small Debian with debootstrap")
 }
 
 fn create_tree(root: &Path) -> Result<()> {
     eprintln!("       building the tools tree: mkosi and QEMU");
-    run_debootstrap(root, &[])?;
+    run_debootstrap(root, "sid", &[])?;
     let mirrors = debian_mirrors::read_host_mirrors()?;
     fs::copy("/etc/resolv.conf", root.join("etc/resolv.conf")).context("Cannot copy /etc/resolv.conf")?;
     if let Some(DebianMirrors { archive_url, .. }) = &mirrors {

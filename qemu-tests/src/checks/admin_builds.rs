@@ -14,7 +14,7 @@ const MACOS_TARGET: &str = "aarch64-apple-darwin";
 /// A version of which conda-forge has the compiler and both standard libraries.
 const RUST_VERSION: &str = "1.96.0";
 
-/// Type-checks kubeboot and its libraries for macOS. Compiling aws-lc's C and linking would need Apple's SDK.
+/// Type-checks kubeboot and its libraries for macOS. Compiling the C of aws-lc and zstd, and linking would need Apple's SDK.
 pub(super) fn check_macos_build() -> Result<TestCounts> {
     let root = Cache::open()?.root().join(format!("rust-{RUST_VERSION}"));
     if !root.join("lib/rustlib").join(MACOS_TARGET).exists() {
@@ -35,6 +35,7 @@ pub(super) fn check_macos_build() -> Result<TestCounts> {
     for value in ["rustc-cfg=['universal']", "include=''"] {
         cargo.arg("--config").arg(format!("target.{MACOS_TARGET}.aws_lc_{version}.{value}"));
     }
+    cargo.arg("--config").arg(format!("target.{MACOS_TARGET}.zstd.include=''"));
     run_command(&mut cargo, "check kubeboot for macOS").map(|()| ONE_PASSED)
 }
 

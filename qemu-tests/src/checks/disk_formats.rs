@@ -10,18 +10,21 @@ use clap::ValueEnum as _;
 use image_builder::cache::Cache;
 use image_builder::command::capture_output;
 use image_builder::export::{DiskFormat, DiskSize, export_disk};
+use image_builder::kubeboot_binary::build_kubeboot;
 use image_builder::tools_tree::ToolsTree;
 use serde_json::Value;
 
+use super::CheckOptions;
 use crate::summary::TestCounts;
 
-const SIZE: DiskSize = DiskSize(1);
+const SIZE: DiskSize = DiskSize::MIN;
 /// Like the real image, the disk does not end at a whole MiB.
 const DISK_BYTES: u64 = (9 << 20) + 512;
 
-pub(super) fn check_disk_formats() -> Result<TestCounts> {
+pub(super) fn check_disk_formats(options: CheckOptions) -> Result<TestCounts> {
     let cache = Cache::open()?;
     let tools = ToolsTree::ensure(&cache)?;
+    let kubeboot = build_kubeboot(&cache, options.profile)?;
     for format in DiskFormat::value_variants() {
         let folder = tempfile::tempdir_in(cache.root())?;
         let original = folder.path().join("original");
@@ -31,7 +34,7 @@ pub(super) fn check_disk_formats() -> Result<TestCounts> {
         }
         // libvirt keeps its disks below this folder, which the tools tree hides.
         let target = tempfile::NamedTempFile::new_in("/var/lib")?;
-        export_disk(&cache, &tools, &original, *format, Some(SIZE), target.path())?;
+        export_disk(&cache, &tools, &kubeboot, &original, (*format, Some(SIZE)), target.path())?;
         capture_output(Command::new("cp").arg(target.path()).arg(folder.path().join("export")), "copy the export")?;
         check_export(&tools, folder.path(), *format).with_context(|| format!("the format {format:?} is wrong"))?;
     }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use image_builder::pe::find_section;
+use model::disk_image::pe::find_section;
 use model::upgrade::os_image::BootEntry;
 
 use crate::disk::run_on_esp;

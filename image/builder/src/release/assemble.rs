@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-use model::release::manifest::Digest;
+use model::release::manifest::{Digest, ErofsImage, VerityParameters};
 use model::release::timestamp::Timestamp;
-use model::release::trailer::{Extent, Trailer};
+use model::release::trailer::Trailer;
 use model::release::verity;
 
 use crate::cache::hash_file;
@@ -238,18 +238,29 @@ impl UnsignedRelease {
         self.length.div_ceil(verity::BLOCK_SIZE as u64)
     }
 
+    pub fn describe_image(&self) -> ErofsImage {
+        ErofsImage { length: self.length, sha256: self.sha256 }
+    }
+
+    pub fn describe_hash_tree(&self) -> VerityParameters {
+        VerityParameters {
+            algorithm: "sha256".into(),
+            root_hash: self.hash_tree.root_hash,
+            salt: HASH_TREE_SALT,
+            data_block_size: verity::BLOCK_SIZE as u64,
+            hash_block_size: verity::BLOCK_SIZE as u64,
+            data_blocks: self.data_blocks(),
+            hash_offset: self.data_blocks() * verity::BLOCK_SIZE as u64,
+        }
+    }
+
     /// Appends the hash tree, manifest, signature and trailer, and renames the file to `path`.
     pub fn finish(self, path: &Path, manifest: &[u8], signature: &str) -> Result<()> {
         let offset = self.data_blocks() * verity::BLOCK_SIZE as u64 + self.hash_tree.blocks.len() as u64;
-        let manifest_extent = Extent { offset, length: manifest.len() as u64 };
-        let signature_extent = Extent { offset: offset + manifest_extent.length, length: signature.len() as u64 };
-        let trailer = Trailer { manifest: manifest_extent, signature: signature_extent };
         let write = || {
             let mut file = File::options().append(true).open(&self.image_path)?;
             file.write_all(&self.hash_tree.blocks)?;
-            file.write_all(manifest)?;
-            file.write_all(signature.as_bytes())?;
-            file.write_all(&trailer.to_bytes())?;
+            file.write_all(&Trailer::build_envelope(offset, manifest, signature))?;
             file.sync_all()?;
             set_mode(&self.image_path, 0o644)?;
             fs::rename(&self.image_path, path)
@@ -260,7 +271,7 @@ impl UnsignedRelease {
 
 #[cfg(test)]
 mod tests {
-    use model::release::manifest::{ErofsImage, FORMAT, OsLevelRange, ReleaseManifest, VerityParameters};
+    use model::release::manifest::{FORMAT, OsLevelRange, ReleaseManifest};
     use model::release::{ReleaseKeys, read_release};
 
     use super::*;
@@ -301,16 +312,8 @@ mod tests {
             upgradable_from: "1.36.0-0".parse().unwrap(),
             lowest_allowed: "1.37.0-0".parse().unwrap(),
             os: OsLevelRange { min: 1, max: 1 },
-            erofs: ErofsImage { length: assembled.length, sha256: assembled.sha256 },
-            verity: VerityParameters {
-                algorithm: "sha256".into(),
-                root_hash: assembled.hash_tree.root_hash,
-                salt: HASH_TREE_SALT,
-                data_block_size: 4096,
-                hash_block_size: 4096,
-                data_blocks: assembled.data_blocks(),
-                hash_offset: assembled.data_blocks() * 4096,
-            },
+            erofs: assembled.describe_image(),
+            verity: assembled.describe_hash_tree(),
             components: BTreeMap::new(),
         }
     }

@@ -3,6 +3,8 @@
 
 pub(crate) mod assemble;
 mod channel;
+mod factory;
+mod notices;
 mod pause;
 mod size_table;
 
@@ -13,10 +15,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use assemble::{ReleaseTree, UnsignedRelease};
 pub use channel::write_channel_index;
-use model::release::manifest::{ErofsImage, FORMAT, OsLevelRange, ReleaseManifest, VerityParameters};
+pub use factory::{FactoryRelease, FinishedRelease, prepare_factory_release, read_packages};
+use model::release::ReleaseVersion;
+use model::release::manifest::{FORMAT, OsLevelRange, ReleaseManifest};
 use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
-use model::release::{ReleaseVersion, verity};
 pub use pause::build_pause;
 pub use size_table::render_size_table;
 
@@ -70,6 +73,8 @@ pub struct ReleaseInputs {
     pub signing_key: SigningKeyName,
     /// How kubeboot is compiled, and how the release and an image that contains it are compressed.
     pub profile: BuildProfile,
+    /// For an image: the file that takes the place of a build.
+    pub finished: FinishedRelease,
 }
 
 impl Default for ReleaseInputs {
@@ -85,6 +90,7 @@ impl Default for ReleaseInputs {
             removed_apis: Vec::new(),
             signing_key: SigningKeyName::A,
             profile: BuildProfile::Shipped,
+            finished: FinishedRelease::default(),
         }
     }
 }
@@ -98,6 +104,8 @@ pub struct Release {
     pub manifest: ReleaseManifest,
     /// The path of each file inside, and its length in bytes before compression. Hard links are listed once.
     pub file_sizes: Vec<(String, u64)>,
+    /// A folder with its notices and its list of packages, at their paths in the release.
+    pub notices: PathBuf,
 }
 
 /// Builds a release, or takes it from the cache.
@@ -106,7 +114,11 @@ pub struct Release {
 /// A component cannot be built, the inputs contradict each other, or two images of the same binaries differ. With
 /// `verify_reproducible`, a binary that was built again differs.
 pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
-    let components = collect_components(cache, &inputs.source)?;
+    let mut components = collect_components(cache, &inputs.source)?;
+    let notices = notices::build_notices(cache, &components, inputs.source.official_binaries.is_some())?;
+    components
+        .files
+        .extend([notices::NOTICES_PATH, notices::PACKAGES_PATH].map(|path| (path.to_owned(), notices.join(path))));
     let keys = SigningKeyStore::open(cache)?;
     let kubeboot = build_kubeboot(cache, inputs.profile)?;
     if inputs.source.verify_reproducible {
@@ -129,7 +141,7 @@ pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
     })?;
     let path = folder.join(name);
     let manifest = read_verified_manifest(&path, &keys)?;
-    Ok(Release { path, manifest, file_sizes: tree.file_sizes()? })
+    Ok(Release { path, manifest, file_sizes: tree.file_sizes()?, notices })
 }
 
 /// Builds a release for a test at `path`, in seconds instead of a minute. `change_files` gets the source of each file
@@ -213,6 +225,7 @@ fn compute_cache_key(
         signing_key: signer,
         // Each profile has another kubeboot, which is in the tree.
         profile: _,
+        finished: _,
     } = inputs;
     let expires = expires.unwrap_or_else(|| choose_default_expiry(components.kubernetes.released, read_clock()));
     let mut key = CacheKey::builder("release 1")
@@ -246,7 +259,7 @@ fn choose_default_expiry(created: Timestamp, now: u64) -> Timestamp {
     usual.plus_days(u32::try_from(periods).unwrap_or(u32::MAX).saturating_mul(MIN_DAYS_LEFT))
 }
 
-pub(crate) fn build_manifest(
+fn build_manifest(
     components: &Components,
     inputs: &ReleaseInputs,
     assembled: &UnsignedRelease,
@@ -273,16 +286,8 @@ pub(crate) fn build_manifest(
         upgradable_from: inputs.upgradable_from.unwrap_or_else(|| first_release(version.minor.saturating_sub(1))),
         lowest_allowed: inputs.lowest_allowed.unwrap_or_else(|| first_release(version.minor)),
         os: OS_LEVELS,
-        erofs: ErofsImage { length: assembled.length, sha256: assembled.sha256 },
-        verity: VerityParameters {
-            algorithm: "sha256".into(),
-            root_hash: assembled.hash_tree.root_hash,
-            salt: assemble::HASH_TREE_SALT,
-            data_block_size: verity::BLOCK_SIZE as u64,
-            hash_block_size: verity::BLOCK_SIZE as u64,
-            data_blocks: assembled.data_blocks(),
-            hash_offset: assembled.data_blocks() * verity::BLOCK_SIZE as u64,
-        },
+        erofs: assembled.describe_image(),
+        verity: assembled.describe_hash_tree(),
         components: components.versions.clone(),
         needs_reboot: inputs.needs_reboot,
         revoked_keys: inputs.revoked_keys.clone(),

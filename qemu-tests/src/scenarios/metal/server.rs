@@ -154,7 +154,6 @@ impl Server {
             network: NetworkBackend::None,
             volumes: self.volumes.iter().map(|volume| drive(volume, true)).collect(),
             folder,
-            has_terminal: false,
             extra_arguments: [arguments, self.devices.clone()].concat(),
             slow_clock: (self.has_slow_clock && accelerator == Accelerator::Tcg)
                 .then(|| SlowClock::install(&cache))

@@ -1,0 +1,302 @@
+//! The published folder of one architecture. It only grows, and a reader finds every file that its index names.
+//!
+//! New files are made in [`STAGING`]. They get their names first, then come the checksums and the install script, and
+//! the index last. So a run that is cut off has published nothing, and the next one replaces what it has left.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use model::release::channel::{
+    ChannelDownload, ChannelEntry, ChannelIndex, INDEX_FILE, INDEX_SIGNATURE_FILE, MAX_INDEX_LENGTH,
+};
+use model::release::timestamp::Timestamp;
+use model::release::{ReleaseKeys, ReleaseVersion, read_release};
+
+use crate::cache::{hash_file, remove_directory};
+use crate::release::read_clock;
+use crate::signing_keys::{SigningKeyName, SigningKeyStore};
+
+/// The architecture as `uname -m` prints it. It names the folder, because neither index nor manifest has it.
+pub const ARCHITECTURE: &str = "x86_64";
+/// An old index can hide newer releases for this long.
+const INDEX_LIFETIME_DAYS: u32 = 90;
+const STAGING: &str = ".incoming";
+/// In [`STAGING`]: the names that a run has begun to give to its files, one on each line.
+const MOVING: &str = ".moving";
+const CHECKSUMS: &str = "SHA256SUMS";
+const INSTALL_SCRIPT: &str = "install.sh";
+const PUBLIC_KEYS: &str = "release.pub";
+
+/// What a new file belongs to.
+#[derive(Debug, Clone)]
+pub(super) struct Subject {
+    pub(super) release: ReleaseVersion,
+    /// The version and the platform of an OS image.
+    pub(super) image: Option<(u32, String)>,
+}
+
+pub(super) struct ChannelFolder {
+    path: PathBuf,
+    store: SigningKeyStore,
+    /// What is published, and what this run adds.
+    pub(super) index: ChannelIndex,
+    added: Vec<String>,
+    _lock: File,
+}
+
+/// Reads the index in a folder, also an expired one. Returns `None` if the folder has none.
+pub(crate) fn read_index(folder: &Path, keys: &ReleaseKeys) -> Result<Option<ChannelIndex>> {
+    let verify = |index: &Path| {
+        let signature = fs::read_to_string(folder.join(INDEX_SIGNATURE_FILE)).context(INDEX_SIGNATURE_FILE)?;
+        Ok(ChannelIndex::verify(&fs::read(index)?, &signature, keys, &Default::default(), 0)?)
+    };
+    let (index, staged) = (folder.join(INDEX_FILE), folder.join(STAGING).join(INDEX_FILE));
+    // A run was cut off between the signature and the index.
+    if verify(&staged).is_ok() {
+        fs::rename(&staged, &index).with_context(|| format!("Cannot write {}", index.display()))?;
+    }
+    index.exists().then(|| verify(&index)).transpose().map_err(|error: anyhow::Error| {
+        anyhow!(
+            "Cannot extend {}: {error:#}. Fix: publish with the keys that have signed it, or into a new folder",
+            index.display()
+        )
+    })
+}
+
+impl ChannelFolder {
+    /// Opens or creates the architecture's folder in `root`.
+    pub(super) fn open(root: &Path, store: SigningKeyStore) -> Result<Self> {
+        let path = root.join(ARCHITECTURE);
+        if !path.exists() {
+            let created =
+                fs::create_dir_all(&path).and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)));
+            created.with_context(|| format!("Cannot create {}", path.display()))?;
+        }
+        let lock = File::open(&path).with_context(|| format!("Cannot open {}", path.display()))?;
+        lock.try_lock()
+            .with_context(|| format!("Cannot lock {}. Fix: wait for the other publisher", path.display()))?;
+        let index = read_index(&path, &ReleaseKeys::parse(&store.public_keys()?)?)?;
+        let index = index.unwrap_or(ChannelIndex {
+            expires: Timestamp::from_unix(0)?,
+            files: Vec::new(),
+            downloads: Vec::new(),
+        });
+        let folder = Self { path, store, index, added: Vec::new(), _lock: lock };
+        folder.clear_staging().with_context(|| format!("Cannot clean {}", folder.path.join(STAGING).display()))?;
+        Ok(folder)
+    }
+
+    /// Also removes the files that a run has named but not published.
+    fn clear_staging(&self) -> Result<()> {
+        let staging = self.path.join(STAGING);
+        for name in fs::read_to_string(staging.join(MOVING)).unwrap_or_default().lines() {
+            if !name.contains('/') && !self.is_listed(name) && self.path.join(name).is_file() {
+                fs::remove_file(self.path.join(name))?;
+            }
+        }
+        remove_directory(&staging)
+    }
+
+    fn is_listed(&self, name: &str) -> bool {
+        self.index.downloads.iter().any(|it| it.name == name) || self.index.files.iter().any(|it| it.name == name)
+    }
+
+    /// Returns where to write the file `name`.
+    ///
+    /// # Errors
+    /// The folder has such a file.
+    pub(super) fn stage(&self, name: &str) -> Result<PathBuf> {
+        ensure!(
+            !self.is_listed(name) && !self.path.join(name).exists(),
+            "{} exists, and is never replaced. Fix: raise --build or --os-version. If the folder has lost its \
+             {INDEX_FILE}, put that back",
+            self.path.join(name).display()
+        );
+        fs::create_dir_all(self.path.join(STAGING))
+            .with_context(|| format!("Cannot write to {}", self.path.display()))?;
+        Ok(self.path.join(STAGING).join(name))
+    }
+
+    /// Lists a file that was written to its place of [`stage`](Self::stage).
+    pub(super) fn add_file(&mut self, name: &str, format: &str, subject: &Subject) -> Result<()> {
+        let (path, (os, platform)) = (self.stage(name)?, subject.image.clone().unzip());
+        if name.ends_with(".release") {
+            let release = read_release(&mut File::open(&path)?, &ReleaseKeys::parse(&self.store.public_keys()?)?)?;
+            let (version, digest) = (release.manifest.target_version(), release.digest);
+            self.index.files.push(ChannelEntry { version, digest, name: name.to_owned(), platform: platform.clone() });
+        }
+        self.index.downloads.push(ChannelDownload {
+            name: name.to_owned(),
+            format: format.to_owned(),
+            release: subject.release,
+            os,
+            platform,
+            length: fs::metadata(&path)?.len(),
+            sha256: hash_file(&path)?.parse()?,
+        });
+        self.added.push(name.to_owned());
+        Ok(())
+    }
+
+    /// Publishes the added files, and signs the index anew. With `channel`, the folder's URL, it also writes the install
+    /// script. Returns the names of the added files.
+    pub(super) fn commit(mut self, key: SigningKeyName, channel: Option<&str>) -> Result<(Vec<String>, Timestamp)> {
+        ensure!(!self.index.files.is_empty(), "{} has no index to renew. Fix: publish with --url", self.path.display());
+        self.index.expires = Timestamp::from_unix(read_clock())?.plus_days(INDEX_LIFETIME_DAYS);
+        self.index.files.sort_by_key(|entry| entry.version);
+        let index = serde_json::to_string_pretty(&self.index)?;
+        ensure!(index.len() as u64 <= MAX_INDEX_LENGTH, "The index is too long for nodes. Fix: begin a new folder");
+        let mut texts = vec![(PUBLIC_KEYS, self.store.public_keys()?)];
+        texts.extend(self.render_install_script(channel)?.map(|script| (INSTALL_SCRIPT, script)));
+        let checksums = self.render_checksums(&texts);
+        let signature = self.store.sign(key, checksums.as_bytes(), "kubeboot checksums")?;
+        texts.extend([(CHECKSUMS, checksums), ("SHA256SUMS.minisig", signature)]);
+        texts.extend([
+            (INDEX_SIGNATURE_FILE, self.store.sign(key, index.as_bytes(), "kubeboot channel")?),
+            (INDEX_FILE, index),
+        ]);
+        self.move_files(&texts).with_context(|| format!("Cannot write to {}", self.path.display()))?;
+        Ok((self.added, self.index.expires))
+    }
+
+    fn render_install_script(&self, channel: Option<&str>) -> Result<Option<String>> {
+        let commands = self.index.downloads.iter().filter(|download| download.format == "command");
+        let (Some(channel), Some(command)) = (channel, commands.max_by_key(|download| download.release)) else {
+            let path = self.path.join(INSTALL_SCRIPT);
+            return Ok(path.exists().then(|| fs::read_to_string(path)).transpose()?);
+        };
+        let script = include_str!("install.sh").replace("{url}", &format!("{channel}/{}", command.name));
+        Ok(Some(script.replace("{sha256}", &command.sha256.to_string()).replace("{architecture}", ARCHITECTURE)))
+    }
+
+    fn render_checksums(&self, texts: &[(&str, String)]) -> String {
+        use sha2::Digest as _;
+        let files = self.index.downloads.iter().map(|download| format!("{}  {}\n", download.sha256, download.name));
+        files.chain(texts.iter().map(|(name, text)| format!("{:x}  {name}\n", sha2::Sha256::digest(text)))).collect()
+    }
+
+    fn move_files(&self, texts: &[(&str, String)]) -> Result<()> {
+        let (staging, moving) = (self.path.join(STAGING), self.added.join("\n"));
+        fs::create_dir_all(&staging)?;
+        for (name, text) in texts.iter().map(|(name, text)| (*name, text)).chain([(MOVING, &moving)]) {
+            File::create(staging.join(name))?.write_all(text.as_bytes())?;
+        }
+        let names: Vec<&str> =
+            self.added.iter().map(String::as_str).chain(texts.iter().map(|(name, _)| *name)).collect();
+        for name in names.iter().chain(&[MOVING]) {
+            fs::set_permissions(staging.join(name), fs::Permissions::from_mode(0o644))?;
+            File::open(staging.join(name))?.sync_all()?;
+        }
+        File::open(&staging)?.sync_all()?;
+        for name in names {
+            fs::rename(staging.join(name), self.path.join(name))?;
+            File::open(&self.path)?.sync_all()?;
+        }
+        remove_directory(&staging)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use model::release::sample;
+
+    use super::*;
+    use crate::command::capture_output;
+
+    struct Publisher {
+        root: tempfile::TempDir,
+        store: SigningKeyStore,
+    }
+
+    impl Publisher {
+        fn new() -> Self {
+            let root = tempfile::tempdir().unwrap();
+            Self { store: SigningKeyStore::open_folder(&root.path().join("keys")).unwrap(), root }
+        }
+
+        fn locate(&self, name: &str) -> PathBuf {
+            self.root.path().join(ARCHITECTURE).join(name)
+        }
+
+        fn stage_build(&self, build: u32) -> Result<ChannelFolder> {
+            let mut folder = ChannelFolder::open(self.root.path(), self.store.clone())?;
+            let version = ReleaseVersion { build, ..sample::manifest().version };
+            let manifest = model::release::ReleaseManifest { build, version, ..sample::manifest() }.to_bytes()?;
+            let release = sample::build_file(&manifest, &self.store.sign(SigningKeyName::A, &manifest, "")?);
+            let command = format!("#!/bin/sh\necho kubeboot {build}\n").into_bytes();
+            for (name, format, bytes) in
+                [(format!("{build}.release"), "release", release), (format!("k-{build}"), "command", command)]
+            {
+                fs::write(folder.stage(&name)?, bytes)?;
+                folder.add_file(&name, format, &Subject { release: version, image: None })?;
+            }
+            Ok(folder)
+        }
+
+        fn publish(&self, build: u32) -> Result<()> {
+            let url = format!("file://{}", self.locate("").display());
+            self.stage_build(build)?.commit(SigningKeyName::A, Some(&url)).map(drop)
+        }
+
+        fn list_releases(&self) -> Vec<String> {
+            let index = read_index(&self.locate(""), &ReleaseKeys::parse(&self.store.public_keys().unwrap()).unwrap());
+            index.unwrap().unwrap().files.into_iter().map(|entry| entry.name).collect()
+        }
+
+        fn run_shell(&self, script: &str) -> Result<String> {
+            capture_output(Command::new("sh").args(["-ec", script]).current_dir(self.locate("")), script)
+        }
+    }
+
+    #[test]
+    fn folder_is_extended_without_its_old_files_and_no_version_is_replaced() {
+        let publisher = Publisher::new();
+        publisher.publish(5).unwrap();
+        publisher.run_shell("sha256sum --check --strict SHA256SUMS; rm 5.release k-5").unwrap();
+        publisher.publish(6).unwrap();
+        assert_eq!(publisher.list_releases(), ["5.release", "6.release"]);
+        assert!(publisher.publish(5).unwrap_err().to_string().contains("never replaced"));
+        fs::remove_file(publisher.locate(INDEX_FILE)).unwrap();
+        assert!(publisher.publish(6).unwrap_err().to_string().contains("never replaced"));
+    }
+
+    #[test]
+    fn index_of_other_keys_is_not_extended() {
+        let (publisher, stranger) = (Publisher::new(), Publisher::new());
+        publisher.publish(5).unwrap();
+        let error = ChannelFolder::open(publisher.root.path(), stranger.store).err().unwrap();
+        assert!(error.to_string().contains("keys that have signed it"), "{error}");
+    }
+
+    #[test]
+    fn run_that_was_cut_off_has_published_nothing_or_all() {
+        let publisher = Publisher::new();
+        publisher.publish(5).unwrap();
+        // A folder in its place lets the run fail at this file.
+        publisher.run_shell("rm SHA256SUMS; mkdir SHA256SUMS").unwrap();
+        assert!(publisher.publish(6).is_err() && publisher.locate("6.release").exists());
+        assert_eq!(publisher.list_releases(), ["5.release"]);
+        publisher.run_shell("rmdir SHA256SUMS; cp index.json old").unwrap();
+        publisher.publish(6).unwrap();
+        publisher.run_shell("mkdir .incoming; mv index.json .incoming; mv old index.json").unwrap();
+        publisher.publish(7).unwrap();
+        assert_eq!(publisher.list_releases(), ["5.release", "6.release", "7.release"]);
+    }
+
+    #[test]
+    fn script_installs_the_newest_command_and_no_changed_one() {
+        let publisher = Publisher::new();
+        crate::host::ensure_packages(&["curl"]).unwrap();
+        [6, 5].into_iter().try_for_each(|build| publisher.publish(build)).unwrap();
+        let install = "KUBEBOOT_INSTALL_DIR=\"$PWD/a b\" sh install.sh";
+        assert!(publisher.run_shell(install).unwrap().starts_with("kubeboot 6 is installed"));
+        let error = publisher.run_shell(&format!("echo >>k-6; {install}")).unwrap_err().to_string();
+        assert!(error.contains("not the file that was published"), "{error}");
+        assert_eq!(publisher.run_shell("ls -A 'a b'; 'a b/kubeboot'").unwrap(), "kubeboot\nkubeboot 6\n");
+    }
+}
