@@ -31,6 +31,7 @@ pub mod machine;
 pub mod oci;
 mod opentofu;
 mod outage_monitor;
+mod page;
 pub mod qemu;
 pub mod random;
 pub mod released;

@@ -22,12 +22,14 @@ mod bill_of_materials;
 mod cluster_description;
 mod dependencies;
 mod disk_formats;
+mod first_minutes;
 mod linters;
 mod netplan;
 mod registries;
 mod tutorial;
 mod unit_files;
 mod upstream_schema;
+mod workflow;
 
 /// What the options of a run mean for its checks.
 #[derive(Debug, Clone, Copy)]
@@ -83,6 +85,7 @@ pub(crate) const BUILD_TIMEOUT: Duration = Duration::from_secs(80 * 60);
 pub const CHECKS: &[Check] = &[
     new_check("The code is formatted", linters::check_formatting),
     new_check("shellcheck reports nothing", linters::run_shellcheck),
+    new_check("actionlint reports nothing", |_| workflow::run_actionlint()),
     new_check("Clippy reports nothing", linters::run_clippy),
     new_unit_test_check("Every crate's own tests pass", |_| run_unit_tests()),
     new_check("systemd accepts the unit files", |_| unit_files::verify_unit_files()),
@@ -151,7 +154,7 @@ pub const CHECKS: &[Check] = &[
         name: "Every format of the disk image has the disk's bytes and size",
         // It needs the tools tree, which is built with them.
         needs_release_programs: true,
-        ..new_check("", |_| disk_formats::check_disk_formats())
+        ..new_check("", disk_formats::check_disk_formats)
     },
     Check {
         name: "The bill of materials lists the modules of the release's programs",
@@ -163,6 +166,12 @@ pub const CHECKS: &[Check] = &[
         is_long: true,
         needs_release_programs: true,
         ..new_check("", tutorial::run_tutorial)
+    },
+    Check {
+        name: "A user without root installs the command from a published folder, runs a cluster, and upgrades it",
+        is_long: true,
+        needs_release_programs: true,
+        ..new_check("", first_minutes::run_pages)
     },
     Check {
         name: "The mesh recovers from random faults with a hundred seeds",
@@ -262,7 +271,7 @@ pub fn analyse_libraries() {
 
 fn run_unit_tests() -> Result<TestCounts> {
     // Tests read a partition table, and create and unpack volumes.
-    host::ensure_packages(&["fdisk", "mtools", "xorriso"])?;
+    host::ensure_packages(&["dosfstools", "fdisk", "mtools", "xorriso", "zstd"])?;
     // This program was built with the same profile, so its libraries are not built again.
     run_cargo_tests(&mut cargo_command(&["test", "--locked", "--profile", "tools", "--workspace", "--no-fail-fast"]))
 }

@@ -31,6 +31,7 @@ mod reboot;
 mod releases;
 mod reset;
 mod secrets;
+mod task_pages;
 mod upgrade;
 mod var_partition;
 mod workload;
@@ -196,6 +197,7 @@ pub const GROUPS: &[ScenarioGroup] = &[
         opentofu::SCENARIOS,
         &["qemu-tests/src/scenarios/opentofu", "docs/opentofu/", "init/kubeboot/src/cli/retire"],
     ),
+    group(task_pages::SCENARIOS, &["qemu-tests/src/scenarios/task_pages", "init/kubeboot/src/cli/route"]),
     group(fleet::SCENARIOS, &["qemu-tests/src/scenarios/fleet", "init/model/src/cluster_records/fleet"]),
     group(dual_stack::SCENARIOS, &["qemu-tests/src/scenarios/dual_stack", "image/components/flannel"]),
     group(attacks::SCENARIOS, &["qemu-tests/src/scenarios/attacks", "init/model/src/kubernetes"]),

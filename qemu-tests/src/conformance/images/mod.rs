@@ -69,7 +69,7 @@ pub fn build_images(cache: &Cache, test_programs: &Path) -> Result<PathBuf> {
     }
     cache.get_or_create("conformance", &key.finish(), EntryCheck::Content, |folder| {
         let tree = folder.join("tree");
-        run_debootstrap(&tree, DEBIAN_PACKAGES)?;
+        run_debootstrap(&tree, "sid", DEBIAN_PACKAGES)?;
         let sources = LayerSources {
             debian_tree: &tree,
             test_programs,

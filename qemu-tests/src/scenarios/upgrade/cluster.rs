@@ -24,7 +24,7 @@ use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, await_condition
 /// The exit code of a refused request.
 pub(super) const REFUSED: i32 = 7;
 /// A short hold, and a timeout that a busy build machine does not reach.
-pub(super) const QUICK_TRIAL: [&str; 2] = ["--hold=5", "--timeout=600"];
+pub(in crate::scenarios) const QUICK_TRIAL: [&str; 2] = ["--hold=5", "--timeout=600"];
 
 /// A cluster whose last machine is the one under test.
 pub(super) struct UpgradeCluster<'a, 'lab> {

@@ -29,7 +29,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 pub(super) use broken_releases::KUBELET_REFUSES_FLAG;
+pub(super) use cluster::QUICK_TRIAL;
 pub(crate) use good_releases::measure_boot_and_swap;
+pub(super) use os_image::build_os_image;
 pub(super) use settings::CRASHING_KUBELET;
 pub(super) use test_releases::{build_release, describe_build};
 
@@ -81,6 +83,12 @@ pub const SCENARIOS: &[Scenario] = &[
         requirements: FROM_RELEASED,
         schedule: Schedule::Core,
         run: |env| from_released::check_upgrade_and_rollback(env, RELEASED_COMMIT),
+    },
+    Scenario {
+        name: "A machine of the released commit follows a channel that image/publish has made",
+        requirements: Requirements { machine_count: 1, light_machine_count: 0, ..FROM_RELEASED },
+        schedule: Schedule::Extra(5),
+        run: unattended::check_published_channel,
     },
     Scenario {
         name: "A cluster installed from 0.1.0-beta takes this checkout, serves a workload, and goes back",

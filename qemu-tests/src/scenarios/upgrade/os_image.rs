@@ -25,7 +25,7 @@ use model::token::NodeRole;
 use model::upgrade::status::ReleaseStatus;
 
 /// Builds `os-2` with these kernel parameters. Its factory release is newer than the machine's.
-fn build_os_image(env: &TestEnvironment, parameters: &[&str]) -> Result<String> {
+pub(in crate::scenarios) fn build_os_image(env: &TestEnvironment, parameters: &[&str]) -> Result<String> {
     let (cache, path) = (Cache::open()?, env.folder.join("os.release"));
     let release = ReleaseInputs { profile: env.lab.profile, ..describe_build(9) };
     let kernel_parameters = parameters.iter().map(ToString::to_string).collect();

@@ -4,7 +4,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use image_builder::cache::Cache;
-use image_builder::release::write_channel_index;
+use image_builder::progress::Progress;
+use image_builder::publish::{ARCHITECTURE, Publication, publish};
+use image_builder::release::{ReleaseInputs, write_channel_index};
 use image_builder::signing_keys::SigningKeyName;
 use model::token::NodeRole;
 use serde_json::json;
@@ -16,6 +18,18 @@ use crate::scenarios::upgrade::web_server::WebServer;
 
 /// A small program that differs, and still works.
 const WRAPPED_PLUGIN: Fault = Fault { program: "cni/bin/portmap", script: "exec $REAL", verdict: "" };
+
+/// The index of such a channel has a list that the machine's kubeboot does not know.
+pub(super) fn check_published_channel(env: &mut TestEnvironment) -> Result<()> {
+    let server = WebServer::start(env)?;
+    let release = ReleaseInputs { profile: env.checkout_lab().profile, ..describe_build(2) };
+    let publication =
+        Publication { folder: server.folder.clone(), url: server.url.clone(), release, images: Vec::new() };
+    publish(&Cache::open()?, &publication, &mut Progress::start())?;
+    let cluster = &mut UpgradeCluster::start(env, &[])?;
+    cluster.run(&["upgrade", "configure", &format!("channel={}/{ARCHITECTURE}", server.url)], 0, &[])?;
+    cluster.upgrade_cluster("1.37", &["--wait"], 0, &["The upgrade to 1.37.2-2 has ended"]).map(drop)
+}
 
 pub(super) fn check_channel(env: &mut TestEnvironment) -> Result<()> {
     let server = WebServer::start(env)?;

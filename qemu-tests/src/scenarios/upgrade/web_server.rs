@@ -19,7 +19,7 @@ pub(crate) struct WebServer {
 }
 
 impl WebServer {
-    pub(super) fn start(env: &TestEnvironment) -> Result<Self> {
+    pub(in crate::scenarios) fn start(env: &TestEnvironment) -> Result<Self> {
         let (listener, address) = env.backend.listen_for_machines(&env.network)?;
         Self::start_on(env, listener, &address)
     }
@@ -39,7 +39,7 @@ impl WebServer {
     }
 
     /// Moves a file onto the server, and returns its URL.
-    pub(super) fn publish(&self, file: &str, name: &str) -> Result<String> {
+    pub(in crate::scenarios) fn publish(&self, file: &str, name: &str) -> Result<String> {
         fs::rename(file, self.folder.join(name))?;
         Ok(format!("{}/{name}", self.url))
     }

@@ -1,0 +1,78 @@
+# Publishes a tag such as build-2-os-3 into the release x86_64 of this repository, after booting the result. Once a
+# month, it renews the index. CONTRIBUTING.md has the steps for a maintainer.
+name: publish
+on:
+  push:
+    tags: ["build-*-os-*"]
+  schedule:
+    - cron: "17 3 1 * *"
+  workflow_dispatch:
+concurrency: publish
+permissions:
+  contents: write
+jobs:
+  publish:
+    if: vars.RELEASE_PUBLIC_KEYS != ''
+    runs-on: ubuntu-24.04
+    environment: release
+    timeout-minutes: 240
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with: {go-version-file: image/components/containerd/go.mod, cache: false}
+      - name: Make room for the build
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
+      - name: Fetch what is to be extended
+        run: |
+          mkdir -p www/x86_64
+          assets=$(gh release view x86_64 --json assets --jq '.assets[].name')
+          if grep -q '^backup-' <<<"$assets"; then
+            # An upload deletes its file first, so one that was cut off may have lost the index.
+            gh release download x86_64 --output - --pattern "$(grep '^backup-' <<<"$assets" | sort -V | tail -n 1)" | tar -xC www/x86_64
+          fi
+      - name: Build and sign
+        env:
+          RELEASE_KEY: ${{ secrets.RELEASE_KEY }}
+          RELEASE_PUBLIC_KEYS: ${{ vars.RELEASE_PUBLIC_KEYS }}
+          KUBEBOOT_SIGNING_KEYS: ${{ runner.temp }}/keys
+          KUBEBOOT_SIGNING_KEY_FILE: ${{ runner.temp }}/keys/release.key
+        run: |
+          trap 'rm -f "$KUBEBOOT_SIGNING_KEY_FILE"' EXIT
+          mkdir -m 700 "$KUBEBOOT_SIGNING_KEYS"
+          printenv RELEASE_KEY | tr -d '\r' >"$KUBEBOOT_SIGNING_KEY_FILE"
+          printenv RELEASE_PUBLIC_KEYS | tr -d '\r' >"$KUBEBOOT_SIGNING_KEYS/release.pub"
+          unset RELEASE_KEY GH_TOKEN
+          flags=(--renew)
+          if [ "$GITHUB_REF_TYPE" = tag ]; then
+            IFS=- read -r _ build _ os <<<"$GITHUB_REF_NAME"
+            flags=(--url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download" --build "$build" --os-version "$os")
+          fi
+          sudo --preserve-env env "PATH=$PATH" ./image/publish www "${flags[@]}"
+      - name: Boot the result as a user does
+        if: github.ref_type == 'tag'
+        run: |
+          sudo apt-get update && sudo apt-get install --yes qemu-system-x86 ovmf
+          sudo chmod a+rw /dev/kvm
+          # The published folder has the files of earlier tags, and this one the new files.
+          gh release download x86_64 --dir www/x86_64 --skip-existing --pattern "kubeboot-os-${GITHUB_REF_NAME##*-}-vm.raw.zst" || true
+          python3 -m http.server --bind 127.0.0.1 --directory www 8000 &
+          curl --silent --retry 5 --retry-connrefused --output /dev/null http://127.0.0.1:8000/
+          name=$(jq --raw-output '[.downloads[] | select(.format == "command")][-1].name' www/x86_64/index.json)
+          install "www/x86_64/$name" "$RUNNER_TEMP/kubeboot"
+          export PATH="$RUNNER_TEMP:$PATH" XDG_CACHE_HOME="$RUNNER_TEMP/cache"
+          kubeboot cluster create --channel http://127.0.0.1:8000/x86_64 --workers 1
+          version=${name#kubeboot-} && version=${version%-linux}
+          # An OS image of an earlier tag has an earlier release.
+          if ! kubeboot node list | grep -qwF "$version"; then kubeboot upgrade "$version" --cluster --wait; fi
+          kubeboot status --cluster
+          kubeboot cluster delete --yes
+      - name: Upload, the index last
+        working-directory: www/x86_64
+        run: |
+          find . -maxdepth 1 -name 'kubeboot-*' -user root -exec gh release upload x86_64 --clobber {} +
+          backup="$RUNNER_TEMP/backup-$GITHUB_RUN_NUMBER.$GITHUB_RUN_ATTEMPT.tar"
+          tar -cf "$backup" index.json index.json.minisig install.sh && gh release upload x86_64 "$backup"
+          gh release upload x86_64 --clobber release.pub SHA256SUMS SHA256SUMS.minisig install.sh
+          gh release upload x86_64 --clobber index.json.minisig index.json

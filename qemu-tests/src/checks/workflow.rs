@@ -1,0 +1,31 @@
+//! Checks the workflow for GitHub with actionlint, which passes its scripts to shellcheck.
+
+use std::process::Command;
+
+use anyhow::Result;
+use image_builder::cache::{Cache, CacheKey, EntryCheck};
+use image_builder::command::run_command;
+use image_builder::components::create_go_command;
+use image_builder::{find_repository_root, host};
+
+use super::ONE_PASSED;
+use crate::summary::TestCounts;
+
+const ACTIONLINT: &str = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
+
+pub(super) fn run_actionlint() -> Result<TestCounts> {
+    host::ensure_packages(&["shellcheck"])?;
+    let folder = Cache::open()?.get_or_create(
+        "actionlint",
+        &CacheKey::builder(ACTIONLINT).finish(),
+        EntryCheck::Content,
+        |folder| {
+            let mut install = create_go_command();
+            install.env("GOBIN", folder).env("CGO_ENABLED", "0").args(["install", "-trimpath", ACTIONLINT]);
+            run_command(&mut install, "install actionlint")
+        },
+    )?;
+    let mut lint = Command::new(folder.join("actionlint"));
+    lint.current_dir(find_repository_root()).arg(".github/workflows/publish.yml");
+    run_command(&mut lint, "check the workflow").map(|()| ONE_PASSED)
+}
