@@ -16,8 +16,9 @@ use protocol::admin::user::IssuedCertificate;
 use zeroize::Zeroizing;
 
 use crate::admin::client::kubeconfig_file::{locate_kubeconfig, update_kubeconfig};
+use crate::cli::connection::Connection;
 use crate::cli::output::{ArgumentError, print_text};
-use crate::cli::target::{Connection, Target};
+use crate::cli::target::Target;
 use crate::node::keys;
 use crate::sys::files;
 

@@ -9,6 +9,7 @@ mod check;
 mod cluster;
 mod cluster_folder;
 mod completion;
+mod connection;
 mod context;
 pub mod conventions;
 mod etcd;

@@ -10,7 +10,8 @@ use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::enrolment::api_server_releases::MAX_CONTROL_PLANES;
 
 use crate::cli::OutputFormat;
-use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
+use crate::cli::connection::UNREADABLE_ANSWER_STATE;
+use crate::cli::target::{RequestScope, Target};
 use crate::cli::upgrade::print_progress;
 use crate::sys::{clock, wait};
 

@@ -17,8 +17,8 @@ use protocol::mesh::view::MeshView;
 use crate::admin::client::contexts::ContextFile;
 use crate::admin::client::ssh_identity::SshKeySources;
 use crate::admin::client::{AdminClient, AdminConnection};
+use crate::cli::connection::Connection;
 use crate::cli::output::reject_input;
-use crate::cli::target::Connection;
 
 pub(super) const FAILURE_SUMMARY: &str = "Unable to administer the cluster";
 

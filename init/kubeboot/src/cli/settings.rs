@@ -14,9 +14,10 @@ use serde_json::{Value, json};
 
 use crate::admin::sink::AnswerSink;
 use crate::cli::OutputFormat;
+use crate::cli::connection::parse_answer;
 use crate::cli::output::{finish_command, parse_seconds_argument, print_json, print_result, print_text, reject_input};
 use crate::cli::rollout::ControlPlanes;
-use crate::cli::target::{RequestScope, Target, parse_answer};
+use crate::cli::target::{RequestScope, Target};
 use crate::cli::upgrade::print_progress;
 use crate::sources;
 

@@ -7,36 +7,29 @@ use std::sync::{Arc, OnceLock};
 use model::console_text::replace_control_characters;
 use model::contexts::ClusterContext;
 use model::exit::{CommandError, Exit};
-use model::newer_data::{ReadError, parse_json};
 use model::paths;
 use model::records::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
-use protocol::admin::exchange::explain_older_node;
 use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::routing::{NodeChoice, Routing, may_be_node_name};
-use protocol::admin::{AbortError, AdminRequest, waiting};
+use protocol::admin::{AdminRequest, waiting};
 use protocol::mesh::view::MeshView;
 use serde::de::DeserializeOwned;
 
 use crate::admin::client::contexts::ContextFile;
-use crate::admin::client::output::{AnswerWriter, SanitizedSink};
-use crate::admin::client::{AdminConnection, known_clusters};
+use crate::admin::client::known_clusters;
 use crate::admin::server::control_plane::ControlPlaneAdmin;
-use crate::admin::server::programs::Programs;
-use crate::admin::server::service::{AdminService as _, MachineAdmin};
-use crate::admin::sink::AnswerSink;
 use crate::api_client::RenewableApiClient;
+use crate::cli::connection::Connection;
 use crate::cli::output::{ArgumentError, reject_input};
 use crate::cli::route::{FAILURE_SUMMARY, NamedContext, Route, Trust, fetch_members, parse_host};
 use crate::enrolment::client::resolve_server;
 use crate::node::ThisNode;
 use crate::sys::environment::read_variable;
+use crate::sys::files;
 use crate::sys::root::SystemRoot;
-use crate::sys::{clock, files};
 
-/// The state in the error about an answer that arrived, and can't be read.
-pub(super) const UNREADABLE_ANSWER_STATE: &str = "It may have been done.";
 /// The variable that names the node to ask, if `--node` does not.
 const NODE_VARIABLE: &str = "KUBEBOOT_NODE";
 /// The variable that names the context, if `--context` does not.
@@ -100,16 +93,6 @@ pub enum RequestScope {
     Cluster,
     /// The machine itself. Any machine can answer, even one that is not a node.
     Machine,
-}
-
-/// A connection that carries one request.
-pub enum Connection {
-    /// This machine, which is a node.
-    Local(Box<ControlPlaneAdmin>),
-    /// This machine, which is not a node or not yet one. That is when its logs are needed most.
-    NotANode,
-    /// Another node, which has authenticated the admin.
-    Remote(Box<AdminConnection>),
 }
 
 impl Target {
@@ -376,69 +359,4 @@ fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandErro
         api.ensure_namespace().map_err(|error| failed(error.to_string(), "see how the cluster is: kubeboot status"))?;
     }
     Ok(ControlPlaneAdmin::new(&root, &this_node, api))
-}
-
-/// Answers a request on a machine that is not a node, as far as that is possible.
-fn answer_without_node(request: &AdminRequest, sink: &mut dyn AnswerSink) -> Result<u8, AbortError> {
-    request.validate()?;
-    let machine = MachineAdmin { root: SystemRoot::host(), programs: Programs::default() };
-    machine.handle_request(request, None, clock::unix_seconds(), sink).unwrap_or_else(|| {
-        let (reason, fix) = ("this machine is not a node", "name a node with --node.");
-        Err(CommandError::new(Exit::NoRole, request.failure_summary(), reason, fix).into())
-    })
-}
-
-impl Connection {
-    /// Returns the cluster, or `None` if this machine is not a node.
-    pub fn cluster(&self) -> Option<&ClusterRecord> {
-        match self {
-            Connection::Local(service) => Some(service.cluster()),
-            Connection::Remote(connection) => Some(&connection.cluster),
-            Connection::NotANode => None,
-        }
-    }
-
-    /// Sends the request, writes the answer to `sink` as it arrives, and returns the command's exit code.
-    pub fn stream(self, request: &AdminRequest, sink: &mut dyn AnswerSink) -> Result<Exit, CommandError> {
-        let result = match self {
-            Connection::Local(service) => {
-                service.handle_request(&service.local_caller(), request, clock::unix_seconds(), sink)
-            }
-            Connection::Remote(connection) => connection.send_request(request, sink),
-            Connection::NotANode => answer_without_node(request, sink),
-        };
-        match result {
-            Ok(code) => Ok(Exit::from_code(code)),
-            Err(AbortError::Failed(error)) => Err(explain_older_node(request, error)),
-            Err(AbortError::OutputClosed) => Err(CommandError::new(
-                Exit::Failure,
-                request.failure_summary(),
-                "the answer could not be written",
-                "check the output: the disk may be full, or the pipe closed.",
-            )),
-        }
-    }
-
-    /// Sends the request and prints the answer as it arrives, as text without terminal control characters.
-    pub fn print_text(self, request: &AdminRequest) -> Result<Exit, CommandError> {
-        self.stream(request, &mut SanitizedSink::new(AnswerWriter::stdout()))
-    }
-
-    /// Sends the request and parses the answer as JSON.
-    pub fn call<T: DeserializeOwned>(self, request: &AdminRequest) -> Result<T, CommandError> {
-        let mut answer = Vec::new();
-        self.stream(request, &mut answer)?;
-        parse_answer(request, &answer)
-    }
-}
-
-pub(super) fn parse_answer<T: DeserializeOwned>(request: &AdminRequest, answer: &[u8]) -> Result<T, CommandError> {
-    parse_json("the answer", answer, 1).map_err(|error| {
-        let reason = match error {
-            ReadError::Newer(newer) => newer.to_string(),
-            ReadError::Damaged(reason) => format!("the answer can't be read: {reason}"),
-        };
-        let fix = "use the kubeboot of the node's release. The list commands show what was done.";
-        CommandError::new(Exit::Failure, request.failure_summary(), reason, fix).with_state(UNREADABLE_ANSWER_STATE)
-    })
 }

@@ -25,9 +25,10 @@ use serde_json::json;
 use crate::admin::client::output::LineSink;
 use crate::admin::sink::AnswerSink;
 use crate::cli::OutputFormat;
+use crate::cli::connection::UNREADABLE_ANSWER_STATE;
 use crate::cli::node::DrainArgs;
 use crate::cli::output::{self, print_json, print_result, print_text, reject_input, sanitize_lines};
-use crate::cli::target::{RequestScope, Target, UNREADABLE_ANSWER_STATE};
+use crate::cli::target::{RequestScope, Target};
 use crate::release::staging::{RangeReader, open_regular_file};
 use crate::sys::{clock, wait};
 
