@@ -87,7 +87,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "A machine of the released commit follows a channel that image/publish has made",
         requirements: Requirements { machine_count: 1, light_machine_count: 0, ..FROM_RELEASED },
-        schedule: Schedule::Extra(5),
+        schedule: Schedule::Extra(8),
         run: unattended::check_published_channel,
     },
     Scenario {
