@@ -27,7 +27,7 @@ const ONLY_SENDER: &str = "The list of admins can't be read, so the backup is fo
     file of an ssh-ed25519 or ssh-rsa key can decrypt it. To bring the cluster back:\n  \
     umask 077\n  \
     age --decrypt --identity ~/.ssh/id_ed25519 --output cluster.tar cluster.tar.age\n  \
-    genisoimage -V backup -r -o backup.iso cluster.tar\n\
+    xorriso -as mkisofs -V backup -r -o backup.iso cluster.tar\n\
     and boot a new machine with that volume and: kubeboot.role=init kubeboot.restore=volume:backup/cluster.tar")]
 pub struct Args {
     /// The file to write or replace, with mode 0600; `-` is standard output

@@ -91,6 +91,7 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
         model::sources::check_sources(&sources).map_err(|report| CommandError { exit: Exit::BadInput, report })?;
     let is_complete = parse_sources(&sources).remote_files.is_empty();
     let (settings, notes) = (describe_given_settings(&validated), collect_notes(&validated, &args.sources));
+    let restores = validated.settings.restore.is_some();
     // A file that was not downloaded may hold the role, the token or a key.
     let keys = check_founder_keys(&validated).map_err(|report| CommandError { exit: Exit::BadInput, report });
     let role = if is_complete {
@@ -101,7 +102,7 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
     let role = role.map_err(|error| error.with_state(REJECTED_STATE))?;
     let lines: String = settings.iter().map(DescribedSetting::to_line).collect();
     let note_lines: String = notes.iter().map(|note| format_note(note, ColorMode::Plain) + "\n").collect();
-    let verdict = if is_complete { describe_role(role) } else { "No errors in the parts that were checked." };
+    let verdict = if is_complete { describe_role(role, restores) } else { "No errors in the parts that were checked." };
     let text = format!("{lines}{note_lines}{verdict}\n");
     print_text_or_json(args.output, &json!({"role": role, "settings": settings, "notes": notes}), &text)?;
     Ok(if role.is_some() || !is_complete { Exit::Success } else { Exit::NoRole })
@@ -139,8 +140,9 @@ fn collect_notes(validated: &ValidatedSettings, arguments: &[String]) -> Vec<Str
     notes
 }
 
-fn describe_role(role: Option<Role>) -> &'static str {
+fn describe_role(role: Option<Role>, restores: bool) -> &'static str {
     match role {
+        Some(Role::Init) if restores => "No errors. The machine would restore a cluster from its backup.",
         Some(Role::Init) => "No errors. The machine would bootstrap a cluster.",
         Some(Role::ControlPlane) => "No errors. The machine would join a cluster as a control plane.",
         Some(Role::Worker) => "No errors. The machine would join a cluster as a worker.",
