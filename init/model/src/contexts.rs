@@ -1,6 +1,6 @@
 //! The clusters that an admin has named, each with the ways to reach it: the file `contexts.toml` on their computer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -51,6 +51,15 @@ pub struct ClusterContext {
     /// Where this computer reaches a node whose own address is out of its reach.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub forwarded: BTreeMap<IpAddr, String>,
+}
+
+/// The control planes that one machine knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReportedControlPlanes {
+    /// An address may occur twice.
+    pub addresses: Vec<IpAddr>,
+    /// Whether all of the cluster's control planes are among them for certain.
+    pub is_complete: bool,
 }
 
 impl Default for Contexts {
@@ -134,16 +143,15 @@ impl ClusterContext {
         node.parse().ok().and_then(|address: IpAddr| self.forwarded.get(&address)).map_or(node, String::as_str)
     }
 
-    /// Takes the control planes that one of them has reported. A machine that has just started knows only some of the
-    /// others, so an address is dropped only when as many control planes are reported as were known.
-    pub fn learn_control_planes(&mut self, reported: &[IpAddr]) {
-        let mut addresses = reported.to_vec();
-        if addresses.len() < self.control_planes.len() {
-            addresses.extend(self.control_planes.iter().filter(|known| !reported.contains(known)));
+    /// Takes the control planes that one of them has reported. If the report may lack some, an address is
+    /// dropped only when as many control planes are reported as were known.
+    pub fn learn_control_planes(&mut self, reported: &ReportedControlPlanes) {
+        let mut addresses = Vec::from_iter(BTreeSet::from_iter(reported.addresses.iter().copied()));
+        if !reported.is_complete && addresses.len() < self.control_planes.len() {
+            addresses.extend(self.control_planes.iter().filter(|known| !reported.addresses.contains(known)));
         }
         addresses.truncate(ApiEndpoints::MAX_SERVERS);
         addresses.sort_unstable();
-        addresses.dedup();
         self.control_planes = addresses;
     }
 }
@@ -199,14 +207,16 @@ api-server = "https://127.0.0.1:6443"
     }
 
     #[test]
-    fn control_plane_is_forgotten_only_when_it_was_replaced() {
-        let learn = |reported: &[&str]| {
-            let mut lab = parse_lab();
-            lab.learn_control_planes(&reported.iter().map(|it| it.parse().unwrap()).collect::<Vec<_>>());
+    fn control_plane_is_forgotten_only_when_it_was_replaced_or_removed() {
+        let learn = |reported: &[u8], is_complete| {
+            let mut lab = ClusterContext { address: None, last_endpoint: None, ..parse_lab() };
+            let addresses = reported.iter().map(|last| IpAddr::from([10, 0, 0, *last])).collect();
+            lab.learn_control_planes(&ReportedControlPlanes { addresses, is_complete });
             lab.list_endpoints().join(" ")
         };
-        assert_eq!(learn(&["10.0.0.13"]), "10.0.0.11 lab.example.org:7441 10.0.0.10 10.0.0.13 fd00::12");
-        assert_eq!(learn(&["10.0.0.13", "10.0.0.10", "fd00::12"]), "lab.example.org:7441 10.0.0.10 10.0.0.13 fd00::12");
+        assert_eq!(learn(&[13, 13, 13], false), "10.0.0.10 10.0.0.11 10.0.0.13 fd00::12");
+        assert_eq!(learn(&[13, 10, 14], false), "10.0.0.10 10.0.0.13 10.0.0.14");
+        assert_eq!(learn(&[11, 10, 11], true), "10.0.0.10 10.0.0.11");
     }
 
     #[test]

@@ -16,7 +16,8 @@ use image_builder::signing_keys::SigningKeyName;
 
 use super::upgrade::web_server::WebServer;
 use super::upgrade::{QUICK_TRIAL, build_os_image, build_release, describe_build};
-use crate::kubectl::command_in_namespace;
+use super::workload::{derive_node_pod_name, run_on_node};
+use crate::kubectl::{Kubectl, command_in_namespace};
 use crate::machine::{Machine, MachineSpec, StartMethod, Volume};
 use crate::page::{Shell, Step, parse_steps, read_page};
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule, TestEnvironment, await_ready_event};
@@ -50,6 +51,8 @@ struct Reader<'a, 'lab> {
     /// What the test writes in place of a page's texts.
     replacements: Vec<(String, String)>,
     machines: BTreeMap<&'static str, (MachineSpec, Box<dyn Machine>)>,
+    /// The image of the pods that run commands on a node.
+    images: Volume,
     steps: usize,
 }
 
@@ -67,7 +70,8 @@ impl<'a, 'lab> Reader<'a, 'lab> {
             "create a key",
         )?;
         let replacements = vec![("10.0.0.".to_owned(), "10.77.0.".to_owned())];
-        let mut reader = Reader { env, home, replacements, machines: BTreeMap::new(), steps: 0 };
+        let images = env.create_image_volume()?;
+        let mut reader = Reader { env, home, replacements, machines: BTreeMap::new(), images, steps: 0 };
         let output = reader.follow(FIRST_PAGE, "1.", ..)?;
         let mut words = output.split_whitespace().skip_while(|word| *word != "--fingerprint");
         reader
@@ -93,6 +97,7 @@ impl<'a, 'lab> Reader<'a, 'lab> {
         (spec.name, spec.network_index, spec.start_method) = (name.to_owned(), u8::try_from(index)?, start_method);
         spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.admin="));
         spec.volumes.extend(volumes.iter().map(|volume| Volume::read_only(self.home.join(volume))));
+        spec.volumes.push(self.images.clone());
         let machine = self.env.start_machine(spec.clone())?;
         self.machines.insert(MACHINES[index], (spec, machine));
         Ok(())
@@ -170,7 +175,31 @@ fn check_high_availability(env: &mut TestEnvironment) -> Result<()> {
     let machine = reader.env.start_machine(spec.clone())?;
     reader.machines.insert("cp-1", (spec, machine));
     reader.follow(FIRST_PAGE, "5.", ..)?;
-    reader.check_nodes(FIRST_MACHINES)
+    reader.check_nodes(FIRST_MACHINES)?;
+    check_hanging_api_server(&mut reader)
+}
+
+/// The agent of the context's first control plane still answers, but could not serve a request about the cluster.
+fn check_hanging_api_server(reader: &mut Reader<'_, '_>) -> Result<()> {
+    let find_chosen = |reader: &mut Reader<'_, '_>| reader.run("kubeboot status 2>&1 | grep -o '^cp-. answers'");
+    let first = find_chosen(reader)?;
+    let kubectl = Kubectl {
+        program: reader.env.lab.kubectl.clone(),
+        kubeconfig: reader.home.join(".kube/config"),
+        network_namespace: Some(reader.env.network.namespace().to_owned()),
+        server_url: None,
+    };
+    let node = first.split(' ').next();
+    // This starts the node's privileged pod, which sees the node's processes.
+    run_on_node(&kubectl, node, &["true"])?;
+    // The pause lets this request end first.
+    let freeze = "(sleep 2; kill -STOP $(pidof kube-apiserver)) >/dev/null 2>&1 &";
+    kubectl.exec(&derive_node_pod_name(node), &["sh", "-c", freeze])?;
+    await_condition("another control plane to be chosen", || match find_chosen(reader) {
+        Ok(chosen) if chosen == first => PollOutcome::Pending(chosen),
+        chosen => PollOutcome::from_result(chosen),
+    })?;
+    reader.run("kubeboot token list").map(drop)
 }
 
 fn check_nodes(env: &mut TestEnvironment) -> Result<()> {

@@ -82,7 +82,7 @@ fn add_context(file: &ContextFile, name: &str, target: &Target) -> Result<(), Co
         let fix = format!("choose another name, or first forget the old cluster: kubeboot context delete {name}");
         return Err(reject_input(NOT_ADDED, reason, &fix));
     }
-    let view = fetch_members(connection)?;
+    let answer = fetch_members(connection)?;
     let identity = route.identity.as_ref().and_then(|file| std::path::absolute(file).ok());
     let earlier = earlier.unwrap_or_default();
     let mut cluster = ClusterContext {
@@ -94,9 +94,9 @@ fn add_context(file: &ContextFile, name: &str, target: &Target) -> Result<(), Co
         forwarded: earlier.forwarded,
         ..ClusterContext::default()
     };
-    cluster.learn_control_planes(&view.list_control_planes());
+    cluster.learn_control_planes(&answer.report_control_planes());
     if cluster.list_endpoints().is_empty() {
-        let reason = format!("the worker {} knows no control plane", view.node);
+        let reason = format!("the worker {} knows no control plane", answer.view.node);
         return Err(CommandError::new(Exit::Failure, NOT_ADDED, reason, "name a control plane with --node."));
     }
     file.update(|contexts| {

@@ -12,7 +12,7 @@ use protocol::admin::AdminRequest;
 use protocol::admin::known_clusters::ExpectedCluster;
 use protocol::enrolment::admin_handshake::VerifiedNode;
 use protocol::enrolment::join_attempt::ServerAddress;
-use protocol::mesh::view::MeshView;
+use protocol::mesh::view::{MembersAnswer, MeshView};
 
 use crate::admin::client::contexts::ContextFile;
 use crate::admin::client::ssh_identity::SshKeySources;
@@ -108,7 +108,7 @@ impl Route {
         let connection = route.connect()?;
         let found = match connection.node.clone() {
             VerifiedNode::Worker { name } => name,
-            VerifiedNode::ControlPlane => fetch_members(connection)?.node,
+            VerifiedNode::ControlPlane => fetch_members(connection)?.view.node,
         };
         if found != name {
             let reason =
@@ -120,19 +120,19 @@ impl Route {
     }
 }
 
-pub(super) fn fetch_members(connection: AdminConnection) -> Result<MeshView, CommandError> {
+pub(super) fn fetch_members(connection: AdminConnection) -> Result<MembersAnswer, CommandError> {
     Connection::Remote(Box::new(connection)).call(&AdminRequest::Members {})
 }
 
 impl NamedContext {
     /// Returns the route to the node with this name.
     pub(super) fn find_node(&self, template: &Route, name: &str) -> Result<Route, CommandError> {
-        let (route, view) = self.choose_control_plane(template, None)?;
-        route.find_member(&view.map_or_else(|| fetch_members(route.connect()?), Ok)?, name)
+        let (route, view) = self.ask_endpoints(template, |answer| answer.view.silent.is_none())?;
+        route.find_member(&view.map_or_else(|| fetch_members(route.connect()?).map(|answer| answer.view), Ok)?, name)
     }
 
-    /// Asks the endpoints in turn, and returns the route to the first control plane that answers, with its view of the
-    /// mesh if it has one. The node named `avoided` is taken only if no other answers.
+    /// Returns the route to the first control plane that serves the cluster, with its view of the mesh if it has one.
+    /// Any other, and the node named `avoided`, is taken only as a last resort.
     ///
     /// # Errors
     /// No control plane answers, or none accepts the admin.
@@ -141,21 +141,26 @@ impl NamedContext {
         template: &Route,
         avoided: Option<&str>,
     ) -> Result<(Route, Option<MeshView>), CommandError> {
-        let (mut last_resort, mut errors) = (None, Vec::new());
+        self.ask_endpoints(template, |answer| answer.serves_cluster() && Some(answer.view.node.as_str()) != avoided)
+    }
+
+    /// Asks the endpoints in turn, until `is_suitable` accepts the answer of a control plane.
+    fn ask_endpoints(
+        &self,
+        template: &Route,
+        is_suitable: impl Fn(&MembersAnswer) -> bool,
+    ) -> Result<(Route, Option<MeshView>), CommandError> {
+        let (mut last_resorts, mut errors) = (Vec::new(), Vec::new());
         for endpoint in self.cluster.list_endpoints() {
             let route = template.with_node(&endpoint);
             match route.connect() {
-                Ok(connection) if connection.node == VerifiedNode::ControlPlane => {
-                    let view = fetch_members(connection).ok();
-                    let is_avoided = view.as_ref().is_some_and(|view| Some(view.node.as_str()) == avoided);
-                    // A control plane that was removed, or that has just begun to start, knows least.
-                    if is_avoided || view.as_ref().is_none_or(|view| view.silent.is_some()) {
-                        last_resort.get_or_insert((route, view));
-                        continue;
+                Ok(connection) if connection.node == VerifiedNode::ControlPlane => match fetch_members(connection) {
+                    Ok(answer) if is_suitable(&answer) => {
+                        self.remember_answer(&endpoint, &answer);
+                        return Ok((route, Some(answer.view)));
                     }
-                    view.iter().for_each(|view| self.remember_answer(&endpoint, view));
-                    return Ok((route, view));
-                }
+                    answer => last_resorts.push((route, answer.ok().map(|answer| answer.view))),
+                },
                 Ok(_) => {
                     let reason = format!("a worker answers at {endpoint}");
                     errors.push(CommandError::new(Exit::Failure, FAILURE_SUMMARY, reason, "name a control plane."));
@@ -165,14 +170,17 @@ impl NamedContext {
                 Err(error) => errors.push(error),
             }
         }
+        // A control plane that was removed, or that has just begun to start, knows least.
+        let knows_least = |view: &Option<MeshView>| view.as_ref().is_none_or(|view| view.silent.is_some());
+        let last_resort = last_resorts.into_iter().min_by_key(|(_, view)| knows_least(view));
         last_resort.ok_or_else(|| self.explain_silence(errors))
     }
 
     /// The command does not depend on this, so a file that can't be written is no error.
-    fn remember_answer(&self, endpoint: &str, view: &MeshView) {
+    fn remember_answer(&self, endpoint: &str, answer: &MembersAnswer) {
         let learn = |cluster: &mut ClusterContext| {
             cluster.last_endpoint = Some(endpoint.to_owned());
-            cluster.learn_control_planes(&view.list_control_planes());
+            cluster.learn_control_planes(&answer.report_control_planes());
         };
         let mut learned = self.cluster.clone();
         learn(&mut learned);

@@ -337,7 +337,7 @@ fn find_without_context(route: Route) -> Result<Route, CommandError> {
     let fingerprint = Some(compute_fingerprint(&connection.cluster.identity_public_key()));
     let asked =
         Route { trust: Trust::KnownClusters { fingerprint, cluster_id: Some(connection.cluster.id.clone()) }, ..asked };
-    asked.find_member(&fetch_members(connection)?, &route.node)
+    asked.find_member(&fetch_members(connection)?.view, &route.node)
 }
 
 fn connect_locally(scope: RequestScope) -> Result<ControlPlaneAdmin, CommandError> {

@@ -139,7 +139,7 @@ pub enum AdminRequest {
         /// The user's name.
         name: String,
     },
-    /// Lists the members of the mesh, as the node's agent sees them. Answer: [`crate::mesh::view::MeshView`].
+    /// Lists the members of the mesh, as the node's agent sees them. Answer: [`crate::mesh::view::MembersAnswer`].
     Members {},
     /// Removes a node. Answer: one line with a [`model::node_removal::RemovalProgress`] for each step, as it happens.
     NodeRemove {

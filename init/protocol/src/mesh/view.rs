@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use model::contexts::ReportedControlPlanes;
 use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,32 @@ pub struct MeshView {
     pub silent: Option<String>,
     /// All members that it knows, including itself: control planes first, then by name.
     pub members: Vec<MemberView>,
+}
+
+/// The answer to [`crate::admin::AdminRequest::Members`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct MembersAnswer {
+    #[serde(flatten)]
+    pub view: MeshView,
+    /// The control planes' addresses, from this one's API server. It is empty if that does not answer. Workers and older
+    /// releases send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub control_planes: Option<Vec<IpAddr>>,
+}
+
+impl MembersAnswer {
+    /// Returns whether this control plane can serve requests about the cluster, as far as it says.
+    pub fn serves_cluster(&self) -> bool {
+        self.view.silent.is_none() && self.control_planes.as_ref().is_none_or(|listed| !listed.is_empty())
+    }
+
+    /// The mesh lacks control planes when it has just started, and those that have been down for a day. The API has all.
+    pub fn report_control_planes(&self) -> ReportedControlPlanes {
+        let listed = self.control_planes.clone().unwrap_or_default();
+        let is_complete = !listed.is_empty();
+        ReportedControlPlanes { addresses: [self.view.list_control_planes(), listed].concat(), is_complete }
+    }
 }
 
 /// A member as one node sees it.
@@ -76,7 +103,7 @@ impl MeshView {
     }
 
     /// Lists the addresses of the control planes, also of those that are down.
-    pub fn list_control_planes(&self) -> Vec<IpAddr> {
+    fn list_control_planes(&self) -> Vec<IpAddr> {
         let members = self.members.iter().filter(|member| member.role == "control-plane");
         members.filter_map(MemberView::parse_address).collect()
     }
@@ -159,6 +186,23 @@ mod tests {
             *now += SECOND / 10;
         }
         panic!("after a minute: {:?}", MeshView::new(first, *now, None));
+    }
+
+    #[test]
+    fn control_plane_without_an_api_server_does_not_serve_the_cluster() {
+        let view = MeshView::new(&create_mesh(2), 0, None);
+        let judge = |answer: &MembersAnswer| {
+            let report = answer.report_control_planes();
+            (answer.serves_cluster(), report.addresses.len(), report.is_complete)
+        };
+        let of_older_release = serde_json::from_value(serde_json::to_value(&view).unwrap()).unwrap();
+        assert_eq!(judge(&of_older_release), (true, 1, false));
+        let mut answer = MembersAnswer { view: view.clone(), control_planes: Some(Vec::new()) };
+        assert_eq!(judge(&answer), (false, 1, false));
+        answer.control_planes = Some(vec![IpAddr::from([192, 0, 2, 77])]);
+        assert_eq!(judge(&answer), (true, 2, true));
+        let for_older_command: MeshView = serde_json::from_value(serde_json::to_value(&answer).unwrap()).unwrap();
+        assert_eq!(for_older_command, view);
     }
 
     #[test]

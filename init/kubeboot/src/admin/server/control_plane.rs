@@ -16,6 +16,7 @@ use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
 use protocol::admin::objects::{AdminListEntry, FROM_SETTINGS, UserObject, list_admins, list_users};
 use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserSpec, format_binding_name};
 use protocol::admin::{AbortError, AdminRequest};
+use protocol::mesh::view::MembersAnswer;
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -31,13 +32,15 @@ use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::{ClusterNodeRemoval, RemovalLookup};
 use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
-use crate::mesh::MeshStatusReader;
+use crate::mesh::{MeshStatusReader, members_socket};
 use crate::node::ThisNode;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 
 /// The suggested fix if the cluster does not answer. A node's own status tries no write, so it passes beside a slow webhook.
 const STATUS_HINT: &str = "see how the cluster is: kubeboot status --cluster";
+/// A command waits this long for each control plane whose API server hangs, before it asks the next one.
+const API_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn explain_failure(summary: &str, error: &HostError) -> CommandError {
     explain_host_error(summary, error, STATUS_HINT)
@@ -203,6 +206,13 @@ impl AdminService for ControlPlaneAdmin {
                 write_json(sink, &list_users(&self.accounts.list_users().map_err(failed)?, now))
             }
             AdminRequest::UserRevoke { name } => self.revoke_user(caller, name, now, sink),
+            AdminRequest::Members {} => {
+                let view = members_socket::load_mesh_view(&self.machine.root)?;
+                // A new control plane's node does not have its label yet.
+                let listed = self.cluster_api.list_control_planes(API_PROBE_TIMEOUT);
+                let control_planes = listed.map(|listed| [listed, vec![self.address()]].concat()).unwrap_or_default();
+                write_json(sink, &MembersAnswer { view, control_planes: Some(control_planes) })
+            }
             AdminRequest::ControlPlanes {} => {
                 let servers = self.cluster_api.list_api_servers().unwrap_or_default();
                 let addresses: BTreeSet<IpAddr> = servers.iter().map(SocketAddr::ip).chain([self.address()]).collect();
@@ -211,8 +221,7 @@ impl AdminService for ControlPlaneAdmin {
             AdminRequest::Status { .. }
             | AdminRequest::Logs { .. }
             | AdminRequest::SupportBundle {}
-            | AdminRequest::Inspect(_)
-            | AdminRequest::Members {} => {
+            | AdminRequest::Inspect(_) => {
                 let result = self.machine.handle_request(request, Some(&*self.cluster_api), now, sink);
                 result.unwrap_or_else(|| {
                     Err(failed(HostError::unexpected("a bug in kubeboot: the request is not handled")).into())

@@ -1,8 +1,10 @@
 //! Stores admins and users in the cluster's API, and finds the bindings that give users their roles.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
+use model::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH, Node};
 use model::cluster_records::objects::KIND_LABEL;
 use model::newer_data::ReadError;
 use protocol::admin::key_line::AdminKeyLine;
@@ -43,6 +45,11 @@ pub trait ClusterApi: Send + Sync {
     /// # Errors
     /// The call fails.
     fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError>;
+    /// Lists the addresses of the control planes' nodes, also of those that are down.
+    ///
+    /// # Errors
+    /// The call fails, or takes longer than `timeout`.
+    fn list_control_planes(&self, timeout: Duration) -> Result<Vec<IpAddr>, HostError>;
     /// Returns what is at `path`.
     ///
     /// # Errors
@@ -66,6 +73,11 @@ impl ClusterApi for RenewableApiClient {
 
     fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
         Ok(list_published_servers(&self.api())?)
+    }
+
+    fn list_control_planes(&self, timeout: Duration) -> Result<Vec<IpAddr>, HostError> {
+        let path = format!("{NODES_PATH}?labelSelector={CONTROL_PLANE_LABEL}");
+        Ok(self.api().list_with_timeout(&path, timeout)?.iter().filter_map(Node::find_address).collect())
     }
 
     fn get(&self, path: &str) -> Result<Value, HostError> {

@@ -104,6 +104,10 @@ impl ClusterApi for FakeClusterApi {
         Ok(["10.0.0.11:6443", "10.0.0.12:6443"].map(|server| server.parse().unwrap()).into())
     }
 
+    fn list_control_planes(&self, _timeout: Duration) -> Result<Vec<std::net::IpAddr>, HostError> {
+        Ok(vec![[10, 0, 0, 12].into()])
+    }
+
     fn get(&self, path: &str) -> Result<Value, HostError> {
         match path.strip_prefix("/api/v1/namespaces/") {
             Some(name) => Ok(json!({"metadata": {"name": name}})),

@@ -256,7 +256,7 @@ fn members_come_from_the_agent_socket() {
     let cluster = TestCluster::new();
     let error = cluster.request(ADA, &AdminRequest::Members {}).unwrap_err();
     assert_eq!(error.exit, Exit::Failure, "no agent runs in this test: {error:?}");
-    let view = json!({
+    let mut view = json!({
         "node": "one", "key-epoch": 3, "records": 0, "silent": null, "members": [{
             "name": "one", "role": "control-plane", "address": "10.0.0.11:7440", "node-key": "0f", "state": "alive",
             "seconds": 5, "generation": 1, "incarnation": 0, "round-trip": null, "suspected-by": null, "this-node": true,
@@ -270,6 +270,7 @@ fn members_come_from_the_agent_socket() {
         let (mut stream, _) = listener.accept().unwrap();
         std::io::Write::write_all(&mut stream, text.as_bytes()).unwrap();
     });
+    view["control-planes"] = json!(["10.0.0.12", cluster.control_plane.admin.address()]);
     assert_eq!(cluster.request_json::<Value>(ADA, &AdminRequest::Members {}), view);
     agent.join().unwrap();
     assert_eq!(cluster.request(BOB, &AdminRequest::Members {}).unwrap_err().exit, Exit::Rejected);
