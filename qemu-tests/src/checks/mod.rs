@@ -31,6 +31,8 @@ mod unit_files;
 mod upstream_schema;
 mod workflow;
 
+pub use workflow::build_actionlint;
+
 /// What the options of a run mean for its checks.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckOptions {

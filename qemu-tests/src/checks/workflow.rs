@@ -1,5 +1,6 @@
 //! Checks the workflow for GitHub with actionlint, which passes its scripts to shellcheck.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
@@ -13,19 +14,20 @@ use crate::summary::TestCounts;
 
 const ACTIONLINT: &str = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
 
-pub(super) fn run_actionlint() -> Result<TestCounts> {
-    host::ensure_packages(&["shellcheck"])?;
-    let folder = Cache::open()?.get_or_create(
-        "actionlint",
-        &CacheKey::builder(ACTIONLINT).finish(),
-        EntryCheck::Content,
-        |folder| {
+/// Returns the program. Builds it if the cache has none.
+pub fn build_actionlint(cache: &Cache) -> Result<PathBuf> {
+    let folder =
+        cache.get_or_create("actionlint", &CacheKey::builder(ACTIONLINT).finish(), EntryCheck::Content, |folder| {
             let mut install = create_go_command();
             install.env("GOBIN", folder).env("CGO_ENABLED", "0").args(["install", "-trimpath", ACTIONLINT]);
             run_command(&mut install, "install actionlint")
-        },
-    )?;
-    let mut lint = Command::new(folder.join("actionlint"));
+        })?;
+    Ok(folder.join("actionlint"))
+}
+
+pub(super) fn run_actionlint() -> Result<TestCounts> {
+    host::ensure_packages(&["shellcheck"])?;
+    let mut lint = Command::new(build_actionlint(&Cache::open()?)?);
     lint.current_dir(find_repository_root()).arg(".github/workflows/publish.yml");
     run_command(&mut lint, "check the workflow").map(|()| ONE_PASSED)
 }

@@ -77,7 +77,8 @@ pub(super) fn prepare(options: &CliOptions, jobs: &[ScenarioJob]) -> Result<()> 
         }
         let kernel = define_build(|_| uml::kernel::get_or_build().map(drop));
         let mock = define_build(|cache| build_ec2_metadata_mock(cache).map(drop));
-        vec![images, programs, vec![kernel, mock]]
+        let linter = define_build(|cache| checks::build_actionlint(cache).map(drop));
+        vec![images, programs, vec![kernel, mock, linter]]
     };
     let mut builds = BackgroundBuilds::start(list_queues());
     // The libraries are compiled even if the checkout's own code is half edited.
