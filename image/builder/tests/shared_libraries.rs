@@ -52,9 +52,11 @@ fn assert_same_go_versions(group: &str, model: &str, is_compared: impl Fn(&str) 
 }
 
 #[test]
-fn conformance_tests_use_the_module_versions_of_the_release() {
-    assert_eq!(read_go_versions("e2e")["k8s.io/kubernetes"], read_go_versions("kube")["k8s.io/kubernetes"]);
-    assert_same_go_versions("e2e", "kube", |_| true);
+fn conformance_tests_and_kubeadm_use_the_module_versions_of_the_release() {
+    for group in ["e2e", "kubeadm"] {
+        assert_eq!(read_go_versions(group)["k8s.io/kubernetes"], read_go_versions("kube")["k8s.io/kubernetes"]);
+        assert_same_go_versions(group, "kube", |_| true);
+    }
 }
 
 /// client-go imports none of these, so another version of them costs little.

@@ -1,7 +1,7 @@
 //! The baseline: one unit starts the same programs as a bootstrapped machine, without anything around them.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{copy_boot_disk, measure_time_to_ready};
 use crate::disk::MountedVar;
 use crate::kubectl::Kubectl;
-use crate::machine::Volume;
+use crate::machine::{MachineSpec, Volume};
 use crate::scenario::{TestEnvironment, stop_machine};
 use crate::scenarios::{PRIVILEGED_NAMESPACE, run_on_only_node};
 
@@ -28,9 +28,11 @@ const STATIC_PODS: &[&str] = &["etcd", "kube-apiserver", "kube-controller-manage
 /// A machine whose files already exist: its disk, a volume with the files that each boot renders, and its
 /// kubectl.
 pub struct Baseline {
-    disk: PathBuf,
+    pub disk: PathBuf,
+    /// The folder from which the volume was made.
+    pub files: PathBuf,
     volume: PathBuf,
-    kubectl: Kubectl,
+    pub kubectl: Kubectl,
 }
 
 /// Bootstraps a machine, copies the files that it rendered, and deletes its cluster's data.
@@ -67,19 +69,16 @@ pub fn prepare_baseline(env: &mut TestEnvironment) -> Result<Baseline> {
     }
     let baseline_disk = env.folder.join("baseline.raw");
     fs::rename(&disk, &baseline_disk).context("can't rename the baseline's disk")?;
-    let volume = create_volume(env, &archive, &processes)?;
-    Ok(Baseline { disk: baseline_disk, volume, kubectl })
+    let files = env.folder.join("baseline.files");
+    let volume = create_volume(&files, &archive, &processes)?;
+    Ok(Baseline { disk: baseline_disk, files, volume, kubectl })
 }
 
 impl Baseline {
     /// Boots the machine once and returns the seconds until it is Ready.
     pub fn measure_boot(&self, env: &mut TestEnvironment) -> Result<f64> {
-        let disk = copy_boot_disk(env, &self.disk)?;
-        let mut spec = env.build_spec(&disk);
-        spec.volumes.push(Volume::read_only(self.volume.clone()));
-        spec.kernel_parameters.extend(MASKED_UNITS.iter().map(|unit| format!("systemd.mask={unit}")));
-        spec.kernel_parameters.push("systemd.wants=baseline.service".into());
-        spec.credentials.push(("systemd.extra-unit.baseline.service".into(), UNIT_FILE.into()));
+        let disk = copy_boot_disk(env, &self.disk, "baseline")?;
+        let spec = build_spec_with_unit(env, &disk, &self.volume, UNIT_FILE);
         let power_on = Instant::now();
         let mut machine = env.start_machine(spec)?;
         let mut kubectl = self.kubectl.clone();
@@ -88,6 +87,16 @@ impl Baseline {
         kubectl.server_url = Some(machine.api_endpoint().url);
         measure_time_to_ready(&mut *machine, &kubectl, power_on, &disk)
     }
+}
+
+/// Describes a machine on which kubeboot only mounts the release, and this unit does the rest.
+pub fn build_spec_with_unit(env: &TestEnvironment, disk: &Path, volume: &Path, unit: &str) -> MachineSpec {
+    let mut spec = env.build_spec(disk);
+    spec.volumes.push(Volume::read_only(volume.to_owned()));
+    spec.kernel_parameters.extend(MASKED_UNITS.iter().map(|unit| format!("systemd.mask={unit}")));
+    spec.kernel_parameters.push("systemd.wants=baseline.service".into());
+    spec.credentials.push(("systemd.extra-unit.baseline.service".into(), unit.into()));
+    spec
 }
 
 /// The unit that starts everything at once.
@@ -126,15 +135,14 @@ fn quote_command(command: &Value) -> Result<String> {
     Ok(quoted.collect::<Vec<_>>().join(" "))
 }
 
-fn create_volume(env: &TestEnvironment, archive: &[u8], processes: &[String]) -> Result<PathBuf> {
-    let tree = env.folder.join("baseline.files");
-    fs::create_dir_all(&tree).with_context(|| format!("can't create {}", tree.display()))?;
+fn create_volume(tree: &Path, archive: &[u8], processes: &[String]) -> Result<PathBuf> {
+    fs::create_dir_all(tree).with_context(|| format!("can't create {}", tree.display()))?;
     let mut tar = Command::new("tar");
-    crate::command::run_with_input(tar.arg("-C").arg(&tree).args(["-xf", "-"]), archive)?;
+    crate::command::run_with_input(tar.arg("-C").arg(tree).args(["-xf", "-"]), archive)?;
     fs::write(tree.join("start"), render_start_script(processes)).context("can't write the baseline's script")?;
-    let volume = env.folder.join("baseline.img");
+    let volume = tree.with_extension("img");
     let mut mkfs = Command::new("mkfs.ext4");
-    mkfs.args(["-q", "-F", "-L", "baseline", "-d"]).args([&tree, &volume]).arg("16M");
+    mkfs.args(["-q", "-F", "-L", "baseline", "-d"]).args([tree, &volume]).arg("16M");
     run_command(&mut mkfs, "create the baseline's volume")?;
     Ok(volume)
 }

@@ -23,10 +23,13 @@ use crate::wait::{PollOutcome, wait_until};
 
 mod addons;
 mod baseline;
+mod first_name;
 mod install;
+mod kubeadm;
 mod swap;
 
 pub use addons::measure_addons;
+pub use first_name::compare_with_kubeadm;
 pub use install::measure_installations;
 pub use swap::measure_swap;
 
@@ -42,19 +45,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub fn measure_boots(lab: &Lab, backend: &dyn Backend, seed: u64) -> Result<()> {
     let mut env = TestEnvironment::new(lab, backend, ONE_MACHINE, lab.folder.join("benchmark"), seed)?;
     let baseline = baseline::prepare_baseline(&mut env)?;
-    let (mut boots, mut baselines) = (Vec::new(), Vec::new());
     println!("boot to Ready, and the baseline, in seconds on {}", backend.name());
+    let measure_boot = |env: &mut TestEnvironment| measure_founder_boot(env).context("a founder's first boot");
+    compare_in_pairs(&mut env, measure_boot, |env| baseline.measure_boot(env).context("the baseline"))
+}
+
+/// Measures kubeboot and something else alternately. Prints each pair and the ratio of the medians.
+fn compare_in_pairs(
+    env: &mut TestEnvironment,
+    measure_own: impl Fn(&mut TestEnvironment) -> Result<f64>,
+    measure_other: impl Fn(&mut TestEnvironment) -> Result<f64>,
+) -> Result<()> {
+    let (mut own, mut other) = (Vec::new(), Vec::new());
     for pair in 1..=MEASURED_PAIRS {
-        boots.push(measure_founder_boot(&mut env).context("a founder's first boot")?);
+        own.push(measure_own(env)?);
+        other.push(measure_other(env)?);
         if pair == 1 {
-            let logs = runner::save_logs(&env.folder, Duration::from_secs_f64(boots[0]))?;
-            println!("timeline and journal of the first boot: {}", logs.display());
+            let logs = runner::save_logs(&env.folder, Duration::from_secs_f64(own[0]))?;
+            println!("timelines and journals of the first pair: {}", logs.display());
         }
-        baselines.push(baseline.measure_boot(&mut env).context("the baseline")?);
-        println!("pair {pair}: {:6.1} {:6.1}", boots[pair - 1], baselines[pair - 1]);
+        println!("pair {pair}: {:6.1} {:6.1}", own[pair - 1], other[pair - 1]);
     }
-    let (boot, baseline) = (find_median(&mut boots), find_median(&mut baselines));
-    println!("median: {boot:6.1} {baseline:6.1}, ratio {:.2}", boot / baseline);
+    let (own, other) = (find_median(&mut own), find_median(&mut other));
+    println!("median: {own:6.1} {other:6.1}, ratio {:.2}", own / other);
     Ok(())
 }
 
@@ -119,8 +132,8 @@ fn find_median(values: &mut [f64]) -> f64 {
 }
 
 /// Copies a disk for one boot.
-fn copy_boot_disk(env: &TestEnvironment, base: &Path) -> Result<PathBuf> {
-    let disk = env.folder.join("baseline-boot.raw");
+fn copy_boot_disk(env: &TestEnvironment, base: &Path, name: &str) -> Result<PathBuf> {
+    let disk = env.folder.join(format!("{name}-boot.raw"));
     if disk.exists() {
         fs::remove_file(&disk).with_context(|| format!("can't remove {}", disk.display()))?;
     }

@@ -148,6 +148,8 @@ enum BackendKind {
 enum Benchmark {
     /// Time from boot to Ready, as a multiple of a baseline of plain processes
     Ready,
+    /// Time from power-on until a pod resolves a name, as a multiple of that with kubeadm
+    Kubeadm,
     /// Time from boot to Ready with the default add-ons, as a multiple of that without them; and a worker's time,
     /// as a multiple of its founder's
     Addons,
@@ -199,6 +201,7 @@ pub fn run_with_options(options: &CliOptions) -> Result<bool> {
         let backend = lab.backends.first().context("no backend is allowed")?;
         match chosen {
             Benchmark::Ready => benchmark::measure_boots(&lab, &**backend, seed)?,
+            Benchmark::Kubeadm => benchmark::compare_with_kubeadm(&lab, &**backend, seed)?,
             Benchmark::Addons => benchmark::measure_addons(&lab, &**backend, seed)?,
             Benchmark::Install => benchmark::measure_installations(&lab, &**backend, seed)?,
             Benchmark::Swap => benchmark::measure_swap(&lab, &**backend, seed)?,

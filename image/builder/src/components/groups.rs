@@ -119,6 +119,14 @@ pub(super) const CONFORMANCE_TESTS: ComponentGroup = ComponentGroup {
     version_command: ("e2e.test", &["--version"]),
 };
 
+/// What the benchmark compares kubeboot with. No release has it.
+pub(super) const KUBEADM: ComponentGroup = ComponentGroup {
+    name: "kubeadm",
+    programs: &[define_program("kubeadm", "k8s.io/kubernetes/cmd/kubeadm", &[])],
+    version_command: ("kubeadm", &["version"]),
+    ..CONFORMANCE_TESTS
+};
+
 /// AWS's own mock of its metadata service. No release has it.
 pub(super) const EC2_METADATA_MOCK: ComponentGroup = ComponentGroup {
     name: "ec2-metadata-mock",

@@ -120,6 +120,14 @@ pub fn has_conformance_tests(cache: &Cache) -> Result<bool> {
     build::is_built(cache, &groups::CONFORMANCE_TESTS, &find_kubernetes_version(None)?)
 }
 
+/// Returns kubeadm of the default Kubernetes. Builds it if the cache has none.
+///
+/// # Errors
+/// The build failed.
+pub fn build_kubeadm(cache: &Cache) -> Result<PathBuf> {
+    Ok(build_with_default_kubernetes(cache, &groups::KUBEADM)?.join("kubeadm"))
+}
+
 /// Returns the program of AWS that mocks its metadata service. Builds it if the cache has none.
 ///
 /// # Errors
