@@ -181,7 +181,7 @@ fn check_high_availability(env: &mut TestEnvironment) -> Result<()> {
 
 /// The agent of the context's first control plane still answers, but could not serve a request about the cluster.
 fn check_hanging_api_server(reader: &mut Reader<'_, '_>) -> Result<()> {
-    let find_chosen = |reader: &mut Reader<'_, '_>| reader.run("kubeboot status 2>&1 | grep -o '^cp-. answers'");
+    let find_chosen = |reader: &mut Reader<'_, '_>| reader.run("kubeboot release list 2>&1 | grep -o '^cp-. answers'");
     let first = find_chosen(reader)?;
     let kubectl = Kubectl {
         program: reader.env.lab.kubectl.clone(),
