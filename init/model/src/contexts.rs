@@ -220,6 +220,16 @@ api-server = "https://127.0.0.1:6443"
     }
 
     #[test]
+    fn address_that_the_admin_has_named_is_never_forgotten() {
+        for is_complete in [false, true] {
+            let mut lab = parse_lab();
+            let addresses = ["10.0.0.13", "10.0.0.10", "fd00::12"].map(|it| it.parse().unwrap()).into();
+            lab.learn_control_planes(&ReportedControlPlanes { addresses, is_complete });
+            assert_eq!(lab.list_endpoints(), ["lab.example.org:7441", "10.0.0.10", "10.0.0.13", "fd00::12"]);
+        }
+    }
+
+    #[test]
     fn deleted_context_leaves_no_current_one() {
         let mut contexts = Contexts::parse(FORMAT_1).unwrap();
         assert!(!contexts.remove("other") && contexts.current.is_some());
