@@ -26,7 +26,7 @@ use crate::scenario::check_contains;
 use crate::summary::TestCounts;
 use crate::test_image::{TestRelease, build_test_image};
 
-const PACKAGES: [&str; 5] = ["busybox", "curl", "ovmf", "qemu-system-x86", "qemu-utils"];
+const PACKAGES: [&str; 6] = ["busybox", "curl", "libfaketime", "ovmf", "qemu-system-x86", "qemu-utils"];
 const PAGE_URL: &str = "https://mirror.example.org/kubeboot";
 const URL: &str = "http://127.0.0.1:8000";
 const PAGE_IMAGE: &str = "busybox:1.37";

@@ -47,8 +47,8 @@ impl ClusterFolder {
         match slow_clock {
             Some(_) => eprintln!("       the clocks run at a quarter of the speed: without KVM, processors are scarce"),
             None => eprintln!(
-                "[warn] the emulated machines have more processors than this computer, and may never become Ready. \
-                 Fix: install libfaketime, which slows their clocks down, and stop and start the cluster"
+                "[warn] the emulated machines take all processors of this computer, so a boot or an upgrade may run \
+                 out of time. Fix: install libfaketime, which slows their clocks down, and stop and start the cluster"
             ),
         }
         StartConditions { accelerator, slow_clock }

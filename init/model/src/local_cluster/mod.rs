@@ -77,7 +77,7 @@ pub struct VirtualHardware {
     /// QEMU's accelerator [default: KVM if it works, otherwise emulation]
     #[arg(long, value_name = "KIND")]
     pub accel: Option<Accelerator>,
-    /// Keep real time also if several emulated machines have more processors than this computer
+    /// Keep real time also if the emulated machines take all processors of this computer
     #[arg(long)]
     pub real_time: bool,
 }
@@ -148,7 +148,7 @@ impl LocalCluster {
     /// Returns whether the machines' periodic work alone could use up the host's processors.
     pub fn needs_slow_clock(&self, accelerator: Accelerator, host_processors: usize) -> bool {
         let processors = self.machines.len() * self.hardware.cpus as usize;
-        accelerator == Accelerator::Tcg && !self.hardware.real_time && self.has_switch() && processors > host_processors
+        accelerator == Accelerator::Tcg && !self.hardware.real_time && processors >= host_processors
     }
 
     /// Returns the cluster's context, once the cluster has answered.
@@ -211,11 +211,11 @@ mod tests {
     #[test]
     fn only_an_emulated_cluster_that_overloads_its_host_gets_a_slow_clock() {
         let mut cluster = parse_sample();
-        assert!(cluster.needs_slow_clock(Accelerator::Tcg, 3));
-        assert!(!cluster.needs_slow_clock(Accelerator::Tcg, 4) && !cluster.needs_slow_clock(Accelerator::Kvm, 2));
+        assert!(cluster.needs_slow_clock(Accelerator::Tcg, 4));
+        assert!(!cluster.needs_slow_clock(Accelerator::Tcg, 5) && !cluster.needs_slow_clock(Accelerator::Kvm, 2));
         cluster.hardware.real_time = true;
         assert!(!cluster.needs_slow_clock(Accelerator::Tcg, 2));
         (cluster.hardware.real_time, _) = (false, cluster.machines.pop());
-        assert!(!cluster.needs_slow_clock(Accelerator::Tcg, 1));
+        assert!(cluster.needs_slow_clock(Accelerator::Tcg, 2) && !cluster.needs_slow_clock(Accelerator::Tcg, 3));
     }
 }
