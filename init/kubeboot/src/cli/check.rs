@@ -112,7 +112,8 @@ fn check_sources(args: &Args) -> Result<Exit, CommandError> {
 fn collect_notes(validated: &ValidatedSettings, arguments: &[String]) -> Vec<String> {
     let mut notes: Vec<String> = validated.warnings.iter().map(ToString::to_string).collect();
     let settings = &validated.settings;
-    if settings.role == Some(Role::Init) && collect_settings_keys(settings).is_empty() {
+    // A backup brings its own admins.
+    if settings.role == Some(Role::Init) && settings.restore.is_none() && collect_settings_keys(settings).is_empty() {
         notes.push(
             "no ssh key is given, so nobody could administer this cluster. Fix: add the setting admin".to_owned(),
         );
@@ -162,6 +163,13 @@ mod tests {
         files.add_file("network-config", b"version: 2\nethernets: {eth0: {dhcp4: true}}".to_vec().into());
         let notes = collect_notes(&files.validate().unwrap(), &arguments).concat();
         assert!(["no ssh key", "ens18", "prefix"].iter().all(|text| notes.contains(text)), "{notes}");
+    }
+
+    #[test]
+    fn restore_needs_no_ssh_key() {
+        let arguments = ["kubeboot.role=init", "kubeboot.restore=volume:backup/cluster.tar"].map(str::to_owned);
+        let validated = sources::read_named_sources(&arguments).unwrap().validate().unwrap();
+        assert_eq!(collect_notes(&validated, &arguments), [""; 0]);
     }
 
     #[test]
