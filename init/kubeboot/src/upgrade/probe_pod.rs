@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use model::check::CheckId;
-use model::health::{HealthCheckResult, ObservedPod};
+use model::health::{HealthCheckResult, ObservedPod, PROBE_POD_NAME};
 use model::hex::encode_hex;
 use model::paths;
 use model::settings::Settings;
-use model::upgrade::checks::{PROBE_ADDRESS_VARIABLE, PROBE_POD_NAME, PROBE_PORT, build_probe_pod};
+use model::upgrade::checks::{PROBE_ADDRESS_VARIABLE, PROBE_PORT, build_probe_pod};
 
 use crate::sys::environment::read_variable;
 use crate::sys::root::SystemRoot;

@@ -17,7 +17,7 @@ pub mod program_error;
 pub mod upkeep;
 pub mod var;
 
-pub use observed::{ObservedPod, ObservedState, has_ready_endpoint, observe_pods};
+pub use observed::{ObservedPod, ObservedState, PROBE_POD_NAME, has_ready_endpoint, observe_pods};
 use serde::{Deserialize, Serialize};
 
 use crate::api_objects::Condition;
@@ -168,12 +168,12 @@ fn check_static_pods(expected: &ExpectedState, state: &ObservedState) -> Outcome
 }
 
 /// Checks every pod of kube-system on this node, CoreDNS and the user's own included. A node works without the
-/// other add-ons, so [`upkeep::check_addons`] has those.
+/// other add-ons, so [`upkeep::check_addons`] has those. A trial judges its probe pod itself.
 fn check_system_pods(expected: &ExpectedState, state: &ObservedState) -> Outcome {
     let pods = require(&state.pods)?;
     let not_running: Vec<String> = pods
         .iter()
-        .filter(|pod| !pod.is_running() && !pod.finished && !pod.is_addon)
+        .filter(|pod| !pod.is_running() && !pod.finished && !pod.is_addon && !pod.is_probe())
         .map(|pod| format!("{} is {}", pod.name, pod.describe_state()))
         .collect();
     if !not_running.is_empty() {

@@ -7,6 +7,9 @@ use crate::certificates::UnixSeconds;
 use crate::health::{Finding, Outcome};
 use crate::release::timestamp::Timestamp;
 
+/// The prefix of the name of a trial's probe pod.
+pub const PROBE_POD_NAME: &str = "kubeboot-probe";
+
 /// Observations. `None` means not checked yet. In a `Result`, both sides contain what was observed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedState {
@@ -58,6 +61,10 @@ pub struct ObservedPod {
 }
 
 impl ObservedPod {
+    pub fn is_probe(&self) -> bool {
+        self.is_mirror && self.name.starts_with(PROBE_POD_NAME)
+    }
+
     /// Whether every container is ready and has started since this boot.
     pub fn is_running(&self) -> bool {
         self.ready && self.stopped_container.is_none()

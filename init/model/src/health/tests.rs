@@ -145,6 +145,18 @@ fn finished_or_deleted_pod_fails_no_check() {
 }
 
 #[test]
+fn starting_probe_pod_of_a_trial_fails_no_check() {
+    let passes_with = |pod| {
+        let mut state = healthy_state();
+        state.pods.as_mut().unwrap().as_mut().unwrap().extend(parse_started_pods(&json!({"items": [pod]})));
+        all_pass(&evaluate_checks(&expected(), &state))
+    };
+    assert!(passes_with(pod("kubeboot-probe-82c9f4df-cp-1", true, false)));
+    assert!(!passes_with(pod("kubeboot-probe-82c9f4df-cp-1", false, false)), "a user's pod with such a name counts");
+    assert!(!passes_with(pod("kube-vip-cp-1", true, false)));
+}
+
+#[test]
 fn state_from_before_this_boot_passes_no_check() {
     let mut before = node("True", "v1.37.2");
     before["status"]["nodeInfo"]["bootID"] = json!("0d1c1e7e-7f3c-4a9e-9a53-0a51d8f1c002");

@@ -16,8 +16,6 @@ use crate::settings::Settings;
 
 /// After this many seconds without a restart, the kubelet too forgets a crash loop.
 const STABLE_TIME: u64 = 600;
-/// The prefix of the probe pod's name.
-pub const PROBE_POD_NAME: &str = "kubeboot-probe";
 /// The port on which the probe pod reports its results.
 pub const PROBE_PORT: u16 = 8080;
 /// The variable in which the kubelet tells the probe pod its address.
