@@ -218,7 +218,7 @@ fn print_instructions(environment: &Path, summary: &BootSummary, has_fingerprint
         println!("  kubeboot node list");
     }
     let timeout = if summary.accelerator == Accelerator::Tcg { " --timeout 900" } else { "" };
-    println!("  ./image/release --build 2 --output next.release");
+    println!("  ./image/release --quick --build 2 --output next.release");
     println!("  kubeboot upgrade next.release --cluster --wait{timeout}");
     println!("To stop: Ctrl-C, or kill {}\n", std::process::id());
 }
