@@ -14,6 +14,7 @@ use model::release::channel::{
 };
 use model::release::timestamp::Timestamp;
 use model::release::{ReleaseKeys, ReleaseVersion, read_release};
+use nix::fcntl::{Flock, FlockArg};
 
 use crate::cache::{hash_file, remove_directory};
 use crate::release::read_clock;
@@ -44,7 +45,8 @@ pub(super) struct ChannelFolder {
     /// What is published, and what this run adds.
     pub(super) index: ChannelIndex,
     added: Vec<String>,
-    _lock: File,
+    /// Unlocks when it is dropped. A plain file would stay locked while a child process that is starting has a copy.
+    _lock: Flock<File>,
 }
 
 /// Reads the index in a folder, also an expired one. Returns `None` if the folder has none.
@@ -76,7 +78,8 @@ impl ChannelFolder {
             created.with_context(|| format!("Cannot create {}", path.display()))?;
         }
         let lock = File::open(&path).with_context(|| format!("Cannot open {}", path.display()))?;
-        lock.try_lock()
+        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock)
+            .map_err(|(_, errno)| errno)
             .with_context(|| format!("Cannot lock {}. Fix: wait for the other publisher", path.display()))?;
         let index = read_index(&path, &ReleaseKeys::parse(&store.public_keys()?)?)?;
         let index = index.unwrap_or(ChannelIndex {
@@ -271,6 +274,17 @@ mod tests {
         publisher.publish(5).unwrap();
         let error = ChannelFolder::open(publisher.root.path(), stranger.store).err().unwrap();
         assert!(error.to_string().contains("keys that have signed it"), "{error}");
+    }
+
+    #[test]
+    fn second_publisher_is_refused_only_until_the_first_has_ended() {
+        let publisher = Publisher::new();
+        let first = publisher.stage_build(5).unwrap();
+        // A child process has such a copy between its fork and its exec.
+        let _copy = nix::unistd::dup(&*first._lock).unwrap();
+        assert!(publisher.publish(6).unwrap_err().to_string().contains("wait for the other publisher"));
+        drop(first);
+        publisher.publish(6).unwrap();
     }
 
     #[test]
