@@ -236,6 +236,7 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
         provider_id: crate::sources::cloud::provider_id::read_provider_id(root),
         emulated_version: this_node.release.emulated_version,
         startup_file_digests: node_files::digest_startup_files(root),
+        revocations: crate::node::revocations::read_revocations(root),
     }
 }
 

@@ -79,6 +79,13 @@ pub const REMOVED_ADMINS: &str = "/var/lib/kubeboot/removed-admins";
 /// The admin keys that the cluster lists, as a control plane last saw them: one `authorized_keys` line each, mode
 /// 0600. The control plane uses them while its API server does not run.
 pub const LISTED_ADMINS: &str = "/var/lib/kubeboot/listed-admins";
+/// The keys of readers and operators, likewise: each line begins with the role. [`REMOVED_ADMINS`] has them too, so that
+/// a release without roles takes none for an admin's.
+pub const ADMIN_ROLES: &str = "/var/lib/kubeboot/admin-roles";
+/// The latest requests of operators and admins to this machine, a line each, mode 0600.
+pub const ADMIN_HISTORY: &str = "/var/lib/kubeboot/admin-history";
+/// The revoked certificates as a control plane last saw them, so that its API server starts with them. JSON.
+pub const REVOCATIONS: &str = "/var/lib/kubeboot/revocations.json";
 /// The cluster's signed statement about this worker, which admins check: its node key, its role, and when the
 /// statement ends. It is not secret. Format: [`crate::cluster_records::statement`].
 pub const WORKER_STATEMENT: &str = "/var/lib/kubeboot/statement";

@@ -20,6 +20,7 @@ mod fleet;
 mod kubelet_restart;
 mod own_node;
 mod renewals;
+mod revocations;
 mod schedule;
 mod screen;
 mod startup;
@@ -148,6 +149,7 @@ impl<'a> Agent<'a> {
         if self.this_node.is_control_plane() {
             etcd_split::start_thread(self.root, &self.this_node.node)?;
             etcd_upkeep::start_thread(self.root, &self.this_node)?;
+            revocations::start_thread(self)?;
         }
         let has_pod_cidr = self.await_api_server(start, &mut watch, events);
         self.await_node_ready(has_pod_cidr);

@@ -366,6 +366,7 @@ impl BootContext {
             provider_id: sources::cloud::provider_id::read_provider_id(root),
             emulated_version: release.and_then(|release| release.emulated_version),
             startup_file_digests: node_files::digest_startup_files(root),
+            revocations: crate::node::revocations::read_revocations(root),
         })
     }
 }

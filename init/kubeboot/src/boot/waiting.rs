@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use model::certificates::AdminRole;
 use model::certificates::Sign as _;
 use model::exit::Exit;
 use model::paths;
@@ -47,7 +48,7 @@ const UNIT_OPTIONS: [&str; 12] = [
 pub fn run() -> Exit {
     let root = SystemRoot::host();
     let lookup_root = root.clone();
-    let admin = WaitingAdmin::new(&root, Programs::default(), Box::new(move |key| is_admin(&lookup_root, key)));
+    let admin = WaitingAdmin::new(&root, Programs::default(), Box::new(move |key| find_role(&lookup_root, key)));
     if let Err(error) =
         load_ed25519_key(&root, paths::WAITING_KEY).and_then(|key| WaitingServer::new(key, admin)?.serve())
     {
@@ -112,7 +113,7 @@ fn list_admins(root: &SystemRoot) -> Vec<String> {
 }
 
 /// A worker goes by the cluster's list, since its own settings may name an admin who was removed.
-fn is_admin(root: &SystemRoot, key: &[u8]) -> Result<bool, HostError> {
+fn find_role(root: &SystemRoot, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
     if let Some(worker) = ThisNode::load(root).ok().filter(|node| !node.is_control_plane()) {
         let answer = build_admin_lookup(root, &worker, None).and_then(|lookup| lookup(key));
         if answer.is_ok() || !never_ready::is_never_ready(root) {
@@ -120,5 +121,5 @@ fn is_admin(root: &SystemRoot, key: &[u8]) -> Result<bool, HostError> {
         }
     }
     let admin = files::try_read_json(&root.path(paths::WAITING_ADMINS)).unwrap_or_default();
-    admin_cache::is_admin(root, &Settings { admin, ..Settings::default() }, key)
+    admin_cache::find_role(root, &Settings { admin, ..Settings::default() }, key)
 }

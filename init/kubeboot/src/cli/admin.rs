@@ -1,6 +1,7 @@
 //! `kubeboot admin`: manages the ssh keys that administer the cluster.
 
 use clap::Subcommand;
+use model::certificates::AdminRole;
 use model::console_text::table;
 use model::exit::{CommandError, Exit};
 use protocol::admin::AdminRequest;
@@ -27,10 +28,10 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum AdminCommand {
-    /// Allow an ssh key to administer the cluster
+    /// Allow an ssh key to administer the cluster, or change its role
     #[command(after_help = "Examples:\n  \
         kubeboot --node 10.0.0.10 admin add --key-file ~/.ssh/id_ed25519.pub\n  \
-        kubeboot --node 10.0.0.10 admin add 'ssh-ed25519 AAAA… bob'")]
+        kubeboot --node 10.0.0.10 admin add --role reader 'ssh-ed25519 AAAA… bob'")]
     Add {
         /// The public key
         #[arg(value_name = "KEY", conflicts_with = "key_file", required_unless_present = "key_file")]
@@ -38,6 +39,9 @@ enum AdminCommand {
         /// A file with the public key; `-` is standard input
         #[arg(long, value_name = "FILE")]
         key_file: Option<std::path::PathBuf>,
+        /// What the key may do. Another role revokes its kubeconfigs [default: the role that it has, or else admin]
+        #[arg(long, value_enum)]
+        role: Option<AdminRole>,
         /// Output format
         #[arg(long, short, value_enum, default_value_t)]
         output: OutputFormat,
@@ -45,7 +49,7 @@ enum AdminCommand {
     /// Stop an ssh key from administering the cluster
     #[command(after_help = "Example:\n  \
         kubeboot --node 10.0.0.10 admin remove SHA256:5C+RSPN3nlxuQnSYrL963odKVePs0jLcRwhfsuwNN18\n\n\
-        This also applies to keys from the settings. An admin's kubeconfig stays valid until its certificate expires.")]
+        This also applies to keys from the settings. Within seconds, the API servers refuse the key's kubeconfigs.")]
     Remove {
         /// The key's fingerprint, as shown by `kubeboot admin list`, or the public key
         key: String,
@@ -56,6 +60,9 @@ enum AdminCommand {
         #[arg(long, short, value_enum, default_value_t)]
         output: OutputFormat,
     },
+    /// Show the latest requests of operators and admins to one machine, each with its key
+    #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 admin history")]
+    History,
     /// List the ssh keys that administer the cluster
     #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 admin list --output json")]
     List {
@@ -67,11 +74,19 @@ enum AdminCommand {
 
 pub fn run(args: &Args, target: &Target) -> Exit {
     let (command, output, result) = match &args.command {
-        AdminCommand::Add { key, key_file, output } => {
-            ("admin add", *output, add_admin(key.as_deref(), key_file.as_deref(), target, *output))
+        AdminCommand::Add { key, key_file, role, output } => {
+            ("admin add", *output, add_admin(key.as_deref(), key_file.as_deref(), *role, target, *output))
         }
         AdminCommand::Remove { key, yes_remove_the_last, output } => {
             ("admin remove", *output, remove_admin(key, *yes_remove_the_last, target, *output))
+        }
+        AdminCommand::History => {
+            let connection = target.name_choice().connect(RequestScope::Machine);
+            (
+                "admin history",
+                OutputFormat::default(),
+                connection.and_then(|it| it.print_text(&AdminRequest::AdminHistory {})).map(drop),
+            )
         }
         AdminCommand::List { output } => ("admin list", *output, list_admins(target, *output)),
     };
@@ -82,11 +97,14 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 struct AddedAdmin {
     fingerprint: String,
     added: bool,
+    #[serde(default)]
+    role: AdminRole,
 }
 
 fn add_admin(
     key: Option<&str>,
     file: Option<&std::path::Path>,
+    role: Option<AdminRole>,
     target: &Target,
     output: OutputFormat,
 ) -> Result<(), CommandError> {
@@ -106,28 +124,40 @@ fn add_admin(
         }
         (None, None) => String::new(),
     };
-    let request = AdminRequest::AdminAdd { key };
+    let request = AdminRequest::AdminAdd { key, role };
     request.validate()?;
-    let AddedAdmin { fingerprint, added } = target.connect(RequestScope::Cluster)?.call(&request)?;
-    let text = format!("{fingerprint} can {} administer the cluster\n", if added { "now" } else { "already" });
-    print_text_or_json(output, &json!({"fingerprint": fingerprint, "added": added}), &text)
+    let AddedAdmin { fingerprint, added, role } = target.connect(RequestScope::Cluster)?.call(&request)?;
+    let when = if added { "now" } else { "already" };
+    let text = match role {
+        AdminRole::Admin => format!("{fingerprint} can {when} administer the cluster\n"),
+        lesser => format!("{fingerprint} is {when} the key of {}\n", lesser.with_article()),
+    };
+    print_text_or_json(output, &json!({"fingerprint": fingerprint, "added": added, "role": role}), &text)
 }
 
 #[derive(Deserialize)]
 struct RemovedAdmin {
     fingerprint: String,
     left: usize,
+    #[serde(default, rename = "certificates-refused")]
+    is_refused: bool,
 }
 
 fn remove_admin(key: &str, allow_last: bool, target: &Target, output: OutputFormat) -> Result<(), CommandError> {
     let request = AdminRequest::AdminRemove { key: key.to_owned(), allow_last };
-    let RemovedAdmin { fingerprint, left } = target.connect(RequestScope::Cluster)?.call(&request)?;
-    let text = format!(
-        "{fingerprint} can no longer administer the cluster; {left} admins are left.\nA kubeconfig that \
-         this admin has stays valid until its certificate expires, at most 30 days after it was issued: Kubernetes can't revoke \
-         it.\n"
-    );
-    print_text_or_json(output, &json!({"fingerprint": fingerprint, "left": left}), &text)
+    let RemovedAdmin { fingerprint, left, is_refused } = target.connect(RequestScope::Cluster)?.call(&request)?;
+    let kubeconfigs = match is_refused {
+        true => "Within seconds, the API servers refuse its kubeconfigs. For what escapes that, see docs/admin.md.",
+        false => {
+            "Its kubeconfigs stay valid for up to 30 days, because this control plane's release can't revoke them."
+        }
+    };
+    let text = format!("{fingerprint} can no longer administer the cluster; {left} admins are left.\n{kubeconfigs}\n");
+    print_text_or_json(
+        output,
+        &json!({"fingerprint": fingerprint, "left": left, "certificates-refused": is_refused}),
+        &text,
+    )
 }
 
 fn list_admins(target: &Target, output: OutputFormat) -> Result<(), CommandError> {
@@ -136,9 +166,10 @@ fn list_admins(target: &Target, output: OutputFormat) -> Result<(), CommandError
         let text = "There are no admins. To add one: kubeboot admin add KEY, on a control plane\n";
         return print_text_or_json(output, &rows, text);
     }
-    let cells = rows
-        .iter()
-        .map(|row| [&row.fingerprint, &row.kind, &row.from, &row.since, &row.by, &row.comment].map(String::clone));
-    let text = table::render_table(["FINGERPRINT", "KIND", "FROM", "SINCE", "BY", "COMMENT"], cells);
+    let cells = rows.iter().map(|row| {
+        [&row.fingerprint, &row.role.to_string(), &row.kind, &row.from, &row.since, &row.by, &row.comment]
+            .map(String::clone)
+    });
+    let text = table::render_table(["FINGERPRINT", "ROLE", "KIND", "FROM", "SINCE", "BY", "COMMENT"], cells);
     print_text_or_json(output, &rows, &text)
 }

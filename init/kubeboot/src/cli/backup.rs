@@ -118,7 +118,8 @@ fn save_backup(args: &Args, target: &Target) -> Result<Exit, CommandError> {
         eprint!("{}", if without_api { ONLY_SENDER } else { "" });
         return Ok(exit);
     }
-    let admins = if without_api { Vec::new() } else { list_admins()? };
+    let mut admins = if without_api { Vec::new() } else { list_admins()? };
+    admins.retain(|admin| admin.role.is_admin());
     let (recipients, others): (Vec<_>, Vec<_>) =
         admins.iter().partition(|admin| RECIPIENT_KEY_TYPES.contains(&admin.kind.as_str()));
     let mut text = format!("{} is encrypted\n", args.out.display());

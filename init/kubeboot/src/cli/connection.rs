@@ -11,7 +11,7 @@ use crate::admin::client::AdminConnection;
 use crate::admin::client::output::{AnswerWriter, SanitizedSink};
 use crate::admin::server::control_plane::ControlPlaneAdmin;
 use crate::admin::server::programs::Programs;
-use crate::admin::server::service::{AdminService as _, MachineAdmin};
+use crate::admin::server::service::{MachineAdmin, handle_request};
 use crate::admin::sink::AnswerSink;
 use crate::sys::clock;
 use crate::sys::root::SystemRoot;
@@ -53,7 +53,7 @@ impl Connection {
     pub fn stream(self, request: &AdminRequest, sink: &mut dyn AnswerSink) -> Result<Exit, CommandError> {
         let result = match self {
             Connection::Local(service) => {
-                service.handle_request(&service.local_caller(), request, clock::unix_seconds(), sink)
+                handle_request(&*service, &service.local_caller(), request, clock::unix_seconds(), sink)
             }
             Connection::Remote(connection) => connection.send_request(request, sink),
             Connection::NotANode => answer_without_node(request, sink),

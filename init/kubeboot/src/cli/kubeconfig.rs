@@ -17,8 +17,7 @@ use crate::cli::{OutputFormat, issued_kubeconfig, token};
 #[command(after_help = "Examples:\n  \
     kubeboot kubeconfig --merge\n  \
     kubeboot --node 10.0.0.10 --fingerprint 0f3a…9c kubeconfig --out kubeconfig\n\n\
-    The private key is created on this machine. The certificate gives full control of the cluster, and can't be revoked\n\
-    before it expires.")]
+    The private key is created on this machine. The certificate has the role of your ssh key, and is revoked with it.")]
 pub struct Args {
     /// The file to write, with mode 0600; an existing file is replaced. By default, standard output
     #[arg(long, short, value_name = "FILE", value_parser = output::parse_file_argument)]

@@ -31,8 +31,7 @@ enum UserCommand {
     #[command(after_help = "Examples:\n  \
         kubeboot --node 10.0.0.10 user create bob --out kubeconfig-bob\n  \
         kubeboot --node 10.0.0.10 user create bob --role edit --namespace shop --group dev --out kubeconfig-bob\n\n\
-        The private key is created on this machine, and only the file contains it. A certificate can't be revoked before it\n\
-        expires.")]
+        The private key is created on this machine, and only the file contains it.")]
     Create(CreateArgs),
     /// List the users
     #[command(after_help = "Example:\n  kubeboot --node 10.0.0.10 user list --output json")]

@@ -5,7 +5,7 @@ use model::certificates::UnixSeconds;
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND, read_resource_version, set_resource_version};
 use model::cluster_upgrade::settings::marks::NodeMarks;
 use model::health::Finding;
-use model::kubernetes::addons::{self, admission, certificate_requests, node_networks, removed_nodes};
+use model::kubernetes::addons::{self, admin_roles, admission, certificate_requests, node_networks, removed_nodes};
 use model::kubernetes::network;
 use serde_json::{Value, json};
 
@@ -54,13 +54,14 @@ pub fn deny_removed_nodes(api: &ApiClient, now: UnixSeconds) -> Result<(), ApiEr
     conflict.map_or(Ok(()), Err)
 }
 
-/// Creates the policies by which the API servers reject unneeded certificate requests, and nodes that set their own pod
-/// CIDRs. Restores them if somebody changed them.
+/// Creates the policies by which the API servers reject unneeded certificate requests, nodes that set their own pod
+/// CIDRs, and operators who do more than cordon. Restores them if somebody changed them.
 ///
 /// # Errors
 /// The first request that fails.
 pub fn ensure_policies(api: &ApiClient, cluster: &model::settings::ClusterSettings) -> Result<(), ApiError> {
     ensure_policy(api, certificate_requests::NAME, certificate_requests::build_policy())?;
+    ensure_policy(api, admin_roles::POLICY_NAME, admin_roles::build_policy())?;
     ensure_policy(api, node_networks::NAME, node_networks::build_policy(cluster))
 }
 

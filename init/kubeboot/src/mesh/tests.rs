@@ -374,9 +374,17 @@ fn admin_keys_reach_workers_and_are_kept_on_disk() {
     worker.start(&[control_plane.address]);
     let lines = [1, 2, 3].map(|number| public_line(number, "somebody"));
     let [ada, bob, carl] = lines.each_ref().map(|line| AdminKeyLine::parse(line).unwrap());
-    let object = |line: &AdminKeyLine, listed| {
+    let object = |line: &AdminKeyLine, listed: bool| {
         let (key_line, changed_by) = (line.clone(), "ada".to_owned());
-        AdminObject { key_line, listed, changed_by, changed_at: 1, resource_version: None }.to_config_map()
+        AdminObject {
+            key_line,
+            role: listed.then(Default::default),
+            uid: None,
+            changed_by,
+            changed_at: 1,
+            resource_version: None,
+        }
+        .to_config_map()
     };
     // The settings name ada and carl. The cluster has recorded bob as an admin and carl as removed.
     let objects = InMemoryConfigMaps::new();

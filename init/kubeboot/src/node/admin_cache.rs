@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use model::certificates::AdminRole;
 use model::paths;
 use model::settings::Settings;
 use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
@@ -46,14 +47,13 @@ fn update_cache_within(
         let contents = files::read_optional(&root.path(file)).map_err(|error| failed(file, error))?;
         Ok::<_, HostError>(contents.unwrap_or_default() == text.as_bytes())
     };
-    let (removed, listed) = render_files(admins);
-    if has_contents(paths::REMOVED_ADMINS, &removed)? && has_contents(paths::LISTED_ADMINS, &listed)? {
+    let is_current = |(file, text): &(&str, String)| has_contents(file, text).unwrap_or(false);
+    if render_files(admins).iter().all(is_current) {
         return Ok(());
     }
     let lock = files::lock_directory(&root.path(paths::STATE), lock_timeout);
     let _lock = lock.map_err(|error| failed(paths::REMOVED_ADMINS, error))?;
-    let (removed, listed) = render_files(&query().map_err(describe)?);
-    for (file, text) in [(paths::REMOVED_ADMINS, removed), (paths::LISTED_ADMINS, listed)] {
+    for (file, text) in render_files(&query().map_err(describe)?) {
         if !has_contents(file, &text)? {
             files::write_atomic(&root.path(file), text.as_bytes(), 0o600).map_err(|error| failed(file, error))?;
         }
@@ -61,15 +61,34 @@ fn update_cache_within(
     Ok(())
 }
 
-/// Renders both files: a fingerprint per line for removed admins, and a key per line for listed ones.
-fn render_files(admins: &[AdminObject]) -> (String, String) {
-    let render_list = |listed: bool, render: &dyn Fn(&AdminKeyLine) -> String| {
-        let selected = admins.iter().filter(|admin| admin.listed == listed);
-        let mut lines: Vec<String> = selected.map(|admin| render(&admin.key_line) + "\n").collect();
+/// Renders the files with their paths: a fingerprint per line for the keys that are no admins', and a key per line for
+/// the others.
+fn render_files(admins: &[AdminObject]) -> [(&'static str, String); 3] {
+    let render_list = |render: &dyn Fn(&AdminObject) -> Option<String>| {
+        let mut lines: Vec<String> = admins.iter().filter_map(|admin| Some(render(admin)? + "\n")).collect();
         lines.sort();
         lines.concat()
     };
-    (render_list(false, &AdminKeyLine::fingerprint), render_list(true, &AdminKeyLine::text))
+    [
+        (paths::REMOVED_ADMINS, render_list(&|it| (!it.is_admin()).then(|| it.key_line.fingerprint()))),
+        (paths::ADMIN_ROLES, render_list(&|it| Some(format!("{} {}", it.lesser_role()?, it.key_line.text())))),
+        (paths::LISTED_ADMINS, render_list(&|it| it.is_admin().then(|| it.key_line.text()))),
+    ]
+}
+
+/// Returns a key's role, as far as this machine knows without the API.
+///
+/// # Errors
+/// A file can't be read, so nobody can tell.
+pub fn find_role(root: &SystemRoot, settings: &Settings, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
+    if is_admin(root, settings, key)? {
+        return Ok(Some(AdminRole::Admin));
+    }
+    let read_line = |line: &str| {
+        let (role, line) = line.split_once(' ')?;
+        AdminRole::parse(role).filter(|_| AdminKeyLine::parse(line).is_ok_and(|line| line.key == key))
+    };
+    Ok(read_file(root, paths::ADMIN_ROLES)?.lines().find_map(read_line))
 }
 
 /// Returns whether a key is an admin's, as far as this machine knows without the API: listed in the cache or
@@ -126,7 +145,14 @@ mod tests {
 
     fn admin_object(key: u8, listed: bool) -> AdminObject {
         let key_line = AdminKeyLine::parse(&public_line(key, "somebody")).unwrap();
-        AdminObject { key_line, listed, changed_by: "test".into(), changed_at: 1, resource_version: None }
+        AdminObject {
+            key_line,
+            role: listed.then(Default::default),
+            uid: None,
+            changed_by: "test".into(),
+            changed_at: 1,
+            resource_version: None,
+        }
     }
 
     fn test_machine() -> (tempfile::TempDir, SystemRoot) {
@@ -146,7 +172,7 @@ mod tests {
         // The agent read the list before the command removed Ada, and writes it afterwards.
         update_cache(&root, &after, || Ok(after.clone())).unwrap();
         update_cache(&root, &before, || Ok(after.clone())).unwrap();
-        assert_eq!(read_removed_admins(&root), render_files(&after).0);
+        assert_eq!(read_removed_admins(&root), render_files(&after)[0].1);
         update_cache(&root, &after, || panic!("the cache is up to date already")).unwrap();
         assert!(
             update_cache(&root, &before, || Err(HostError::unexpected("no API server answers")))
@@ -154,7 +180,7 @@ mod tests {
                 .to_string()
                 .contains("previous list stays")
         );
-        assert_eq!(read_removed_admins(&root), render_files(&after).0);
+        assert_eq!(read_removed_admins(&root), render_files(&after)[0].1);
     }
 
     #[test]
@@ -210,7 +236,7 @@ mod tests {
                 );
             }
         });
-        assert_eq!(read_removed_admins(&root), render_files(&query()).0);
+        assert_eq!(read_removed_admins(&root), render_files(&query())[0].1);
         assert_eq!(read_removed_admins(&root).lines().count(), 2);
     }
 }

@@ -11,6 +11,7 @@ pub mod node_files;
 pub mod observe;
 pub mod reset_request;
 pub mod revision;
+pub mod revocations;
 
 use std::net::SocketAddr;
 

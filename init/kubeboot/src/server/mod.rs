@@ -401,7 +401,7 @@ async fn execute_backend_effect(effect: Effect, from: IpAddr, guard: &Connection
             backend.issue_grant(&admission, &certificates).map(|grant| ServerEvent::GrantIssued(Box::new(grant)))
         }
         Effect::CheckAdmin(key) => match backend.admin_service() {
-            Some(service) => service.is_admin(&key).map(ServerEvent::AdminChecked),
+            Some(service) => service.find_role(&key).map(|role| ServerEvent::AdminChecked(role.is_some())),
             None => Err(HostError::unexpected("this server has no admin API")),
         },
         _ => Err(HostError::unexpected("a bug in kubeboot: unexpected effect")),

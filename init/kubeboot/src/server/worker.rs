@@ -56,7 +56,7 @@ pub fn build_admin_lookup(
         };
         let admins = admins
             .ok_or_else(|| HostError::unexpected("this worker has no valid list of admin keys from a control plane"))?;
-        Ok(admins.keys.is_admin(key))
+        Ok(admins.keys.find_role(key))
     }))
 }
 

@@ -11,8 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use sha2::{Digest, Sha256};
 
-use crate::certificates::DAY;
 use crate::certificates::profile::{CertificateAuthority, CertificateSpec, ExtendedKeyUsage};
+use crate::certificates::{AdminRole, DAY};
 use crate::ssh::{SshKeyError, SshPublicKey};
 
 /// How long an admin's certificate is valid, in seconds.
@@ -112,8 +112,8 @@ impl AdminKey {
     pub fn certificate_spec(&self) -> CertificateSpec {
         CertificateSpec {
             authority: CertificateAuthority::Cluster,
-            common_name: format!("admin:{}", &STANDARD_NO_PAD.encode(self.digest)[..12]),
-            organizations: vec!["kubeadm:cluster-admins".to_owned()],
+            common_name: AdminRole::Admin.format_user_name(&self.fingerprint()),
+            organizations: vec![AdminRole::Admin.group().to_owned()],
             uid: None,
             names: Vec::new(),
             purpose: ExtendedKeyUsage::Client,

@@ -6,6 +6,7 @@
 //! API server; and the certificates that every node has are valid for seven days.
 
 pub mod admin;
+mod admin_role;
 pub mod expiry;
 pub mod profile;
 #[cfg(any(test, feature = "sample"))]
@@ -15,6 +16,7 @@ pub mod signing_request;
 pub mod verification;
 
 pub use admin::AdminKey;
+pub use admin_role::AdminRole;
 pub use expiry::{Validity, ValidityState};
 pub use profile::{
     CertificateAuthority, CertificateFiles, CertificateSpec, CertificateSubject, ExtendedKeyUsage, LeafCertificate, San,

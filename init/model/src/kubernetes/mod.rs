@@ -5,6 +5,7 @@
 //! that read it.
 
 pub mod addons;
+pub mod authorization;
 pub mod containerd;
 pub mod encryption;
 pub mod firewall;
@@ -67,6 +68,8 @@ pub struct RenderContext<'a> {
     /// A digest per static pod name of the files that the pod reads only when it starts: if one of them changes,
     /// the kubelet has to restart the pod.
     pub startup_file_digests: BTreeMap<&'static str, String>,
+    /// The certificates that this node's API server refuses.
+    pub revocations: Vec<authorization::Revocation>,
 }
 
 /// A file that each boot writes.
@@ -123,6 +126,7 @@ pub fn render_boot_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
     let mut files = render_runtime_files(context);
     if context.is_control_plane() {
         files.extend(policies::render_files(&context.settings.api));
+        files.extend(authorization::render_files(&context.revocations));
     }
     files.extend(network::render_files(context));
     files.extend(firewall::render_files(context));
@@ -237,6 +241,7 @@ pub mod sample {
             has_host_ca_certs: true,
             provider_id: None,
             emulated_version: None,
+            revocations: Vec::new(),
             startup_file_digests: static_pods::POD_NAMES
                 .into_iter()
                 .map(|name| (name, "0123456789abcdef".to_owned()))

@@ -10,6 +10,7 @@
 //! - An answer contains no secret: logs and support bundles are redacted before they leave the machine, and
 //!   backups are encrypted.
 
+mod access;
 pub mod exchange;
 pub mod frame;
 pub mod inspection;
@@ -22,6 +23,7 @@ pub mod objects;
 pub mod private_key_file;
 pub mod redact;
 pub mod request;
+pub mod revocations;
 pub mod routing;
 pub mod ssh_agent;
 pub mod user;

@@ -4,7 +4,8 @@
 use aws_lc_rs::digest;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use model::certificates::UnixSeconds;
+use model::api_objects::omit_nulls;
+use model::certificates::{AdminRole, UnixSeconds};
 use model::cluster_records::objects::{
     ConfigMapData, KIND_LABEL, NAMESPACE, build_config_map, format_time, read_resource_version,
 };
@@ -25,9 +26,10 @@ pub const ADMIN_KIND: &str = "admin";
 pub struct AdminObject {
     /// The key.
     pub key_line: AdminKeyLine,
-    /// Whether the key may administer the cluster. A removed key stays stored, so that a control plane whose
-    /// settings still name it rejects it too.
-    pub listed: bool,
+    /// None if the key was removed. It stays stored, so that a control plane whose settings still name it rejects it too.
+    pub role: Option<AdminRole>,
+    /// The UID of the key's certificates, once earlier ones were revoked.
+    pub uid: Option<String>,
     /// Who added or removed the key.
     pub changed_by: String,
     /// When the key was added or removed.
@@ -61,17 +63,29 @@ fn has_unknown_key_type(line: &str, object_name: &str) -> bool {
 }
 
 impl AdminObject {
+    /// Whether the key may do everything. To releases without roles, any other key must look removed.
+    pub fn is_admin(&self) -> bool {
+        self.role == Some(AdminRole::Admin)
+    }
+
+    /// Returns the role of a reader or an operator.
+    pub fn lesser_role(&self) -> Option<AdminRole> {
+        self.role.filter(|role| !role.is_admin())
+    }
+
     /// Returns the ConfigMap.
     pub fn to_config_map(&self) -> Value {
         let data = json!({
             "key": self.key_line.text(),
             "fingerprint": self.key_line.fingerprint(),
-            "state": if self.listed { "listed" } else { "removed" },
+            "state": if self.is_admin() { "listed" } else { "removed" },
+            "role": self.lesser_role(),
+            "uid": self.uid,
             "by": self.changed_by,
             "since": format_time(self.changed_at),
         });
         let name = format_admin_object_name(&self.key_line.key);
-        build_config_map(&name, json!({KIND_LABEL: ADMIN_KIND}), data, self.resource_version.as_ref())
+        build_config_map(&name, json!({KIND_LABEL: ADMIN_KIND}), omit_nulls(data), self.resource_version.as_ref())
     }
 
     /// Reads a ConfigMap.
@@ -88,13 +102,15 @@ impl AdminObject {
         if data.object_name() != format_admin_object_name(&key_line.key) {
             return Err(data.field_error("key"));
         }
-        let listed = match data.text("state")? {
-            "listed" => true,
-            "removed" => false,
+        let role = match data.text("state")? {
+            "listed" => Some(AdminRole::Admin),
+            // A role of a later release gives no rights here.
+            "removed" => data.text("role").ok().and_then(AdminRole::parse).filter(|role| !role.is_admin()),
             _ => return Err(data.variant_error("state")),
         };
         let (changed_by, changed_at) = (data.text("by")?.to_owned(), data.time("since")?);
-        Ok(AdminObject { key_line, listed, changed_by, changed_at, resource_version: read_resource_version(object) })
+        let uid = data.text("uid").ok().map(str::to_owned);
+        Ok(AdminObject { key_line, role, uid, changed_by, changed_at, resource_version: read_resource_version(object) })
     }
 }
 
@@ -117,11 +133,14 @@ pub struct AdminListEntry {
     pub by: String,
     /// When the key was added (RFC 3339); empty if it comes from settings.
     pub since: String,
+    /// A node without roles names none.
+    #[serde(default)]
+    pub role: AdminRole,
 }
 
-/// Lists the admins: the keys in the control plane's settings and those that the cluster stores, without removed ones.
+/// Lists the keys of all roles: those in the control plane's settings and those that the cluster stores, without removed ones.
 pub fn list_admins(settings: &[String], objects: &[AdminObject]) -> Vec<(AdminKeyLine, AdminListEntry)> {
-    let build_row = |line: &AdminKeyLine, from: &str, by: &str, since: &str| {
+    let build_row = |line: &AdminKeyLine, role: AdminRole, from: &str, by: &str, since: &str| {
         let entry = AdminListEntry {
             fingerprint: line.fingerprint(),
             kind: line.kind.to_owned(),
@@ -129,6 +148,7 @@ pub fn list_admins(settings: &[String], objects: &[AdminObject]) -> Vec<(AdminKe
             from: from.to_owned(),
             by: by.to_owned(),
             since: since.to_owned(),
+            role,
         };
         (line.clone(), entry)
     };
@@ -136,15 +156,23 @@ pub fn list_admins(settings: &[String], objects: &[AdminObject]) -> Vec<(AdminKe
     let mut rows: Vec<(AdminKeyLine, AdminListEntry)> = Vec::new();
     for line in settings.iter().filter_map(|line| AdminKeyLine::parse(line).ok()) {
         if !is_stored(&line) && !rows.iter().any(|(other, _)| other.key == line.key) {
-            rows.push(build_row(&line, FROM_SETTINGS, "", ""));
+            rows.push(build_row(&line, AdminRole::Admin, FROM_SETTINGS, "", ""));
         }
     }
-    let listed = objects.iter().filter(|object| object.listed);
-    rows.extend(
-        listed
-            .map(|object| build_row(&object.key_line, "cluster", &object.changed_by, &format_time(object.changed_at))),
-    );
+    rows.extend(objects.iter().filter_map(|object| {
+        Some(build_row(&object.key_line, object.role?, "cluster", &object.changed_by, &format_time(object.changed_at)))
+    }));
     rows
+}
+
+/// Lists the keys that may do everything.
+pub fn select_admins(rows: Vec<(AdminKeyLine, AdminListEntry)>) -> Vec<AdminKeyLine> {
+    rows.into_iter().filter(|(_, entry)| entry.role.is_admin()).map(|(line, _)| line).collect()
+}
+
+/// Formats the UID that tells a holder's new certificates from the revoked ones.
+pub fn format_certificate_uid(random: [u8; 16]) -> String {
+    format!("kubeboot:holder:{}", encode_hex(&random))
 }
 
 /// A user that kubeboot created.
@@ -160,6 +188,8 @@ pub struct UserObject {
     pub namespace: Option<String>,
     /// Whether the user was revoked: no role binding is left.
     pub revoked: bool,
+    /// The UID of the user's certificates, once earlier ones were revoked.
+    pub uid: Option<String>,
     /// When the last of the user's certificates expires.
     pub expires: UnixSeconds,
     /// Who created or revoked the user.
@@ -171,8 +201,15 @@ pub struct UserObject {
 }
 
 impl UserObject {
-    /// Creates the object for a new user. `previous` is the object of an earlier user with this name.
-    pub fn new(spec: &UserSpec, created_by: &str, now: UnixSeconds, previous: Option<&UserObject>) -> Self {
+    /// Creates the object for a new user. `previous` is the object of an earlier user with this name. If that one was
+    /// revoked, the new one gets `fresh_uid`.
+    pub fn new(
+        spec: &UserSpec,
+        created_by: &str,
+        now: UnixSeconds,
+        previous: Option<&UserObject>,
+        fresh_uid: &str,
+    ) -> Self {
         let mut groups = spec.groups.clone();
         let unexpired = previous.filter(|previous| previous.expires > now);
         // An older certificate grants its groups until it expires.
@@ -187,6 +224,7 @@ impl UserObject {
             role: spec.role,
             namespace: spec.namespace.clone(),
             revoked: false,
+            uid: previous.and_then(|it| if it.revoked { Some(fresh_uid.to_owned()) } else { it.uid.clone() }),
             expires: now.saturating_add(spec.ttl).max(unexpired.map(|previous| previous.expires).unwrap_or_default()),
             changed_by: created_by.to_owned(),
             changed_at: now,
@@ -202,12 +240,13 @@ impl UserObject {
             "role": self.role.to_string(),
             "namespace": self.namespace.as_deref().unwrap_or_default(),
             "state": if self.revoked { "revoked" } else { "bound" },
+            "uid": self.uid,
             "expires": format_time(self.expires),
             "by": self.changed_by,
             "since": format_time(self.changed_at),
         });
         let name = format_user_object_name(&self.name);
-        build_config_map(&name, json!({KIND_LABEL: USER_KIND}), data, self.resource_version.as_ref())
+        build_config_map(&name, json!({KIND_LABEL: USER_KIND}), omit_nulls(data), self.resource_version.as_ref())
     }
 
     /// Reads a ConfigMap.
@@ -231,6 +270,7 @@ impl UserObject {
             role,
             namespace: Some(data.text("namespace")?.to_owned()).filter(|namespace| !namespace.is_empty()),
             revoked,
+            uid: data.text("uid").ok().map(str::to_owned),
             expires: data.time("expires")?,
             changed_by: data.text("by")?.to_owned(),
             changed_at: data.time("since")?,

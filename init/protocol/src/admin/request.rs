@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use model::certificates::DAY;
+use model::certificates::{AdminRole, DAY};
 use model::cluster_records::NEVER;
 use model::console_text::replace_control_characters;
 use model::exit::{CommandError, Exit};
@@ -110,10 +110,13 @@ pub enum AdminRequest {
         /// The token's id: ten hexadecimal digits.
         id: String,
     },
-    /// Adds an admin key. Answer: `{"fingerprint": …, "added": …}`.
+    /// Adds an admin key. Answer: `{"fingerprint": …, "added": …, "role": …}`.
     AdminAdd {
         /// A line of `authorized_keys`, without options.
         key: String,
+        /// None keeps the role of a listed key, and makes any other an admin's.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        role: Option<AdminRole>,
     },
     /// Removes an admin key. Answer: `{"fingerprint": …, "left": …}`.
     AdminRemove {
@@ -124,6 +127,8 @@ pub enum AdminRequest {
     },
     /// Lists the admins. Answer: a list of [`crate::admin::objects::AdminListEntry`].
     AdminList {},
+    /// Shows what operators and admins have requested from this machine. Answer: lines of text.
+    AdminHistory {},
     /// Issues a client certificate for a user, and binds the user to a role. Answer:
     /// [`crate::admin::user::IssuedCertificate`].
     UserCreate {
@@ -172,6 +177,7 @@ impl AdminRequest {
             | AdminRequest::SupportBundle {}
             | AdminRequest::Members {}
             | AdminRequest::Inspect(_)
+            | AdminRequest::AdminHistory {}
             | AdminRequest::ControlPlanes {} => true,
             AdminRequest::Kubeconfig { .. }
             | AdminRequest::TokenCreate { .. }
@@ -237,7 +243,10 @@ impl AdminRequest {
             }
             AdminRequest::TokenList {} => add("token list"),
             AdminRequest::TokenRevoke { id } => add(&format!("token revoke {}", quote_for_shell(id))),
-            AdminRequest::AdminAdd { key } => add(&format!("admin add {}", quote_for_shell(key))),
+            AdminRequest::AdminAdd { key, role } => {
+                add(&format!("admin add {}{}", quote_for_shell(key), format_role(*role)))
+            }
+            AdminRequest::AdminHistory {} => add("admin history"),
             AdminRequest::AdminRemove { key, allow_last } => {
                 add(&format!("admin remove {}", quote_for_shell(key)));
                 add(flag("--yes-remove-the-last", *allow_last));
@@ -352,7 +361,7 @@ impl AdminRequest {
                     reject("expected an id of ten hexadecimal digits".to_owned(), "take it from: kubeboot token list")
                 }
             },
-            AdminRequest::AdminAdd { key } => match AdminKeyLine::parse(key) {
+            AdminRequest::AdminAdd { key, .. } => match AdminKeyLine::parse(key) {
                 Ok(_) => Ok(()),
                 Err(error) => reject(error.to_string(), "give the line of a file such as ~/.ssh/id_ed25519.pub."),
             },
@@ -392,6 +401,7 @@ impl AdminRequest {
             | AdminRequest::SupportBundle {}
             | AdminRequest::TokenList {}
             | AdminRequest::AdminList {}
+            | AdminRequest::AdminHistory {}
             | AdminRequest::AdminRemove { .. }
             | AdminRequest::UserList {} => Ok(()),
         }
@@ -410,6 +420,7 @@ impl AdminRequest {
             AdminRequest::AdminAdd { .. } => "No admin was added",
             AdminRequest::AdminRemove { .. } => "No admin was removed",
             AdminRequest::AdminList {} => "The admins can't be listed",
+            AdminRequest::AdminHistory {} => "The history of requests can't be shown",
             AdminRequest::UserCreate { .. } => "No user was created",
             AdminRequest::UserList {} => "The users can't be listed",
             AdminRequest::UserRevoke { .. } => "No user was revoked",
@@ -435,8 +446,9 @@ impl std::fmt::Display for AdminRequest {
             AdminRequest::TokenCreate { .. } => "token create for a control plane".to_owned(),
             AdminRequest::TokenList {} => "token list".to_owned(),
             AdminRequest::TokenRevoke { id } => format!("token revoke {id}"),
-            AdminRequest::AdminAdd { key } => {
-                format!("admin add {}", AdminKeyLine::parse(key).map(|line| line.fingerprint()).unwrap_or_default())
+            AdminRequest::AdminAdd { key, role } => {
+                let fingerprint = AdminKeyLine::parse(key).map(|line| line.fingerprint()).unwrap_or_default();
+                format!("admin add {fingerprint}{}", format_role(*role))
             }
             AdminRequest::AdminRemove { key, .. } => format!("admin remove {key}"),
             AdminRequest::AdminList {} => "admin list".to_owned(),
@@ -450,7 +462,9 @@ impl std::fmt::Display for AdminRequest {
             AdminRequest::NodeRemove { name, drain_timeout: Some(_) } => format!("node remove {name}"),
             AdminRequest::NodeRemove { name, drain_timeout: None } => format!("node remove {name} without drain"),
             AdminRequest::ControlPlanes {} => "control-planes".to_owned(),
-            AdminRequest::Inspect(_) | AdminRequest::Maintenance(_) => self.command_line(),
+            AdminRequest::AdminHistory {} | AdminRequest::Inspect(_) | AdminRequest::Maintenance(_) => {
+                self.command_line()
+            }
         };
         f.write_str(replace_control_characters(&text).trim_end())
     }
@@ -459,6 +473,10 @@ impl std::fmt::Display for AdminRequest {
 /// Formats a command line option; empty if the value is the default.
 fn format_option(name: &str, value: &str, default: &str) -> String {
     if value == default { String::new() } else { format!("{name} {value}") }
+}
+
+fn format_role(role: Option<AdminRole>) -> String {
+    role.map(|role| format!(" --role {role}")).unwrap_or_default()
 }
 
 /// Formats seconds as `--ttl` takes them.

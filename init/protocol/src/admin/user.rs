@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use model::api_objects::omit_nulls;
-use model::certificates::{CertificateAuthority, CertificateSpec, ExtendedKeyUsage, UnixSeconds};
+use model::certificates::{AdminRole, CertificateAuthority, CertificateSpec, ExtendedKeyUsage, UnixSeconds};
 use model::cluster_records::objects::{KIND_LABEL, NAMESPACE, format_time};
 use model::facts::find_rfc1123_problem;
 use serde::{Deserialize, Serialize};
@@ -249,7 +249,7 @@ pub struct IssuedCertificate {
 pub struct UserRevocation {
     /// The user's name.
     pub name: String,
-    /// When the user's certificate expires (RFC 3339); `None` if no certificate is valid any more.
+    /// When the user's certificate expires (RFC 3339); `None` if all have expired.
     pub certificate_until: Option<String>,
     /// Bindings that kubeboot deleted.
     pub deleted_bindings: Vec<String>,
@@ -257,10 +257,13 @@ pub struct UserRevocation {
     pub remaining_bindings: Vec<String>,
     /// The groups in the user's certificate.
     pub groups: Vec<String>,
+    /// Whether the API servers refuse the certificates. Those of older releases don't.
+    #[serde(default)]
+    pub certificates_refused: bool,
 }
 
 impl UserRevocation {
-    /// Formats the result for people. The text also says that the certificate stays valid.
+    /// Formats the result for people. The text also says if the certificate stays valid.
     pub fn to_text(&self) -> String {
         let mut out = match self.deleted_bindings.as_slice() {
             [] => format!("There was no role binding by kubeboot for {}.\n", self.name),
@@ -268,9 +271,13 @@ impl UserRevocation {
         };
         match &self.certificate_until {
             None => out += "No certificate that kubeboot issued for this name is valid any more.\n",
+            Some(_) if self.certificates_refused => {
+                out +=
+                    "Within seconds, the API servers refuse the user's certificates. Requests that are open go on.\n";
+            }
             Some(until) => {
                 out += &format!(
-                    "The user's certificate stays valid until {until}: Kubernetes can't revoke it. Until then, its \
+                    "The user's certificate stays valid until {until}: this cluster can't revoke it. Until then, its \
                      holder is still known as {} and may do what every authenticated user may",
                     self.name
                 );
@@ -311,9 +318,19 @@ pub fn describe_admin_csr() -> CertificateSpec {
 }
 
 /// Describes an admin's certificate. `holder` is the ssh key's fingerprint, `SHA256:…`, or the control plane's name.
-pub fn describe_admin_certificate(holder: &str, ttl: u64) -> CertificateSpec {
-    let short_name = holder.strip_prefix("SHA256:").and_then(|digest| digest.get(..12)).unwrap_or(holder);
-    describe_client_certificate(format!("admin:{short_name}"), vec!["kubeadm:cluster-admins".to_owned()], ttl)
+pub fn describe_admin_certificate(holder: &str, role: AdminRole, ttl: u64) -> CertificateSpec {
+    describe_client_certificate(role.format_user_name(holder), vec![role.group().to_owned()], ttl)
+}
+
+/// Whether Kubernetes' programs or kubeboot's own kubeconfigs have this name, so that it must never be refused.
+pub fn is_name_of_component(name: &str) -> bool {
+    name.starts_with("system:")
+        || ["kubernetes-admin", "kubernetes-super-admin", "kube-apiserver-kubelet-client"].contains(&name)
+}
+
+/// Whether the API servers can refuse the certificates of this user. They ask no authorizer about `system:masters`.
+pub fn is_revocable(name: &str, groups: &[String]) -> bool {
+    !is_name_of_component(name) && !groups.iter().any(|group| group == "system:masters")
 }
 
 #[cfg(test)]

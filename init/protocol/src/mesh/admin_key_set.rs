@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use aws_lc_rs::digest;
+use model::certificates::AdminRole;
 use model::codec::{DecodeError, Decoder, append_bytes, append_length};
 
 use crate::admin::objects::AdminObject;
@@ -26,9 +27,9 @@ const DIGEST_LENGTH: usize = 32;
 /// The admin keys in one record, sorted and without duplicates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdminKeySet {
-    /// Keys of admins (SSH wire format), or digests for RSA keys.
+    /// Keys of admins (SSH wire format), or digests for RSA keys and for those of readers and operators.
     pub listed: BTreeSet<Vec<u8>>,
-    /// SHA-256 digests of removed keys.
+    /// SHA-256 digests of removed keys, and of those of readers and operators.
     pub removed: BTreeSet<[u8; DIGEST_LENGTH]>,
 }
 
@@ -40,6 +41,15 @@ fn hash_key(key: &[u8]) -> [u8; DIGEST_LENGTH] {
 /// the whole record. To them, its digest is a key of an unknown type.
 fn encode_entry(key: &[u8]) -> Vec<u8> {
     if ssh::is_rsa_key(key) { ssh::encode_strings(&[b"sha256", &hash_key(key)]) } else { key.to_vec() }
+}
+
+/// Returns what a record lists for a reader or an operator. To older nodes, that too is a key of an unknown type.
+fn encode_role_entry(role: AdminRole, key: &[u8]) -> Vec<u8> {
+    ssh::encode_strings(&[role.to_string().as_bytes(), &hash_key(key)])
+}
+
+fn is_role_entry(entry: &[u8]) -> bool {
+    AdminRole::ALL.iter().any(|role| entry.starts_with(&ssh::encode_strings(&[role.to_string().as_bytes()])))
 }
 
 /// Returns the number of bytes that a key takes in a record.
@@ -56,21 +66,23 @@ impl AdminKeySet {
     pub fn from_cluster(objects: &[AdminObject]) -> Self {
         let mut by_time: Vec<&AdminObject> = objects.iter().collect();
         by_time.sort_by_key(|object| (object.changed_at, object.key_line.key.clone()));
-        let removed = by_time.iter().rev().filter(|object| !object.listed).take(MAX_REMOVED_KEYS);
+        let removed = by_time.iter().rev().filter(|object| !object.is_admin()).take(MAX_REMOVED_KEYS);
         let removed = removed.map(|object| hash_key(&object.key_line.key)).collect();
-        let listed = by_time.iter().filter(|object| object.listed).map(|object| object.key_line.key.clone());
+        let listed = by_time.iter().filter(|object| object.is_admin()).map(|object| object.key_line.key.clone());
         AdminKeySet { listed: BTreeSet::new(), removed }.with_listed_keys(listed.filter(|key| !ssh::is_rsa_key(key)))
     }
 
     /// Builds the set from the keys in one control plane's settings, without those that the cluster's record lists
-    /// or that were removed, and from the cluster's RSA keys. If not everything fits, it leaves out the last ones.
+    /// or that were removed, and from the cluster's RSA keys, readers and operators. If not everything fits, it leaves
+    /// out the last ones.
     pub fn from_settings(keys: impl IntoIterator<Item = Vec<u8>>, objects: &[AdminObject]) -> Self {
         let in_cluster = AdminKeySet::from_cluster(objects).listed;
         let rsa_keys = objects.iter().map(|object| object.key_line.key.clone()).filter(|key| ssh::is_rsa_key(key));
-        let was_removed = |key: &Vec<u8>| objects.iter().any(|object| !object.listed && object.key_line.key == *key);
-        AdminKeySet::default().with_listed_keys(
-            keys.into_iter().chain(rsa_keys).filter(|key| !in_cluster.contains(key) && !was_removed(key)),
-        )
+        let was_removed =
+            |key: &Vec<u8>| objects.iter().any(|object| !object.is_admin() && object.key_line.key == *key);
+        let admins = keys.into_iter().chain(rsa_keys).filter(|key| !in_cluster.contains(key) && !was_removed(key));
+        let others = objects.iter().filter_map(|it| Some(encode_role_entry(it.lesser_role()?, &it.key_line.key)));
+        AdminKeySet::default().with_listed_keys(admins.chain(others))
     }
 
     fn with_listed_keys(mut self, keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
@@ -100,6 +112,17 @@ impl AdminKeySet {
     /// Whether this key belongs to an admin.
     pub fn is_admin(&self, key: &[u8]) -> bool {
         self.listed.contains(&encode_entry(key)) && !self.has_removed(key)
+    }
+
+    pub fn find_role(&self, key: &[u8]) -> Option<AdminRole> {
+        let has_role = |role: &AdminRole| self.listed.contains(&encode_role_entry(*role, key));
+        let lesser = [AdminRole::Reader, AdminRole::Operator].into_iter().find(has_role);
+        lesser.or(self.is_admin(key).then_some(AdminRole::Admin))
+    }
+
+    /// Takes the entries of readers and operators out of the set.
+    pub(super) fn take_role_entries(&mut self) -> BTreeSet<Vec<u8>> {
+        self.listed.extract_if(.., |entry| is_role_entry(entry)).collect()
     }
 
     /// Encodes the set as the body of a record.
@@ -149,7 +172,8 @@ mod tests {
         let key_line = AdminKeyLine::parse(&public_line(number, "somebody")).unwrap();
         AdminObject {
             key_line,
-            listed,
+            role: listed.then(Default::default),
+            uid: None,
             changed_by: "ada".into(),
             changed_at: u64::from(number),
             resource_version: None,
@@ -195,7 +219,7 @@ mod tests {
         };
         let objects: Vec<_> = (0..=MAX_LISTED_KEYS).map(rsa_object).collect();
         let admin_keys = AdminKeySet::parse(&AdminKeySet::from_settings([], &objects).bytes()).unwrap();
-        assert!(objects.iter().all(|object| admin_keys.is_admin(&object.key_line.key) == object.listed));
+        assert!(objects.iter().all(|object| admin_keys.is_admin(&object.key_line.key) == object.is_admin()));
         assert!(admin_keys.listed.iter().all(|entry| ssh::check_key_type(entry).is_err()), "a digest can't sign");
         assert!(AdminKeySet::from_cluster(&objects[1..]).is_empty(), "as an older control plane signs it");
         assert!(AdminKeySet::from_cluster(&objects).has_removed(&objects[0].key_line.key));

@@ -81,9 +81,25 @@ fn plan_admin_records(
     let from_cluster = plan_list_record(store, kind, &[], admins.from_cluster.bytes(), now);
     // A control plane whose settings never named an admin key needs no record that says so.
     let needs_record = !admins.from_settings.is_empty() || store.get(kind, &me.0).is_some();
-    let from_settings =
-        needs_record.then(|| plan_list_record(store, kind, &me.0, admins.from_settings.bytes(), now)).flatten();
+    let body = admins.from_settings.bytes();
+    let from_settings = match find_roles(store, now) {
+        Some((epoch, roles)) if roles != admins.from_settings.clone().take_role_entries() => {
+            let expiry = now.saturating_add(LIST_LIFETIME);
+            let own_epoch = store.get(kind, &me.0).map_or(0, |record| record.epoch);
+            let epoch = epoch.max(own_epoch).saturating_add(1).max(now);
+            Some(UnsignedRecord { kind, subject: me.0.to_vec(), epoch, expiry, body })
+        }
+        _ => needs_record.then(|| plan_list_record(store, kind, &me.0, body, now)).flatten(),
+    };
     from_cluster.into_iter().chain(from_settings).collect()
+}
+
+/// Returns the readers and operators, and the epoch of their record. Only the newest record of any control plane counts,
+/// or one that is switched off would keep a removed key valid.
+fn find_roles(store: &RecordStore, now: UnixSeconds) -> Option<(u64, BTreeSet<Vec<u8>>)> {
+    let own_records = store.records().filter(|it| it.kind == RecordKind::Admins && !it.subject.is_empty());
+    let newest = own_records.filter(|record| record.is_valid_at(now)).max_by_key(|record| record.epoch)?;
+    Some((newest.epoch, newest.admin_keys()?.take_role_entries()))
 }
 
 /// Returns a new record for a list that expires, if the stored one has other content or expires too soon.
@@ -139,6 +155,8 @@ pub fn read_admins(store: &RecordStore, now: UnixSeconds) -> Option<KnownAdmins>
             valid_until = valid_until.min(record.expiry);
         }
     }
+    keys.take_role_entries();
+    keys.listed.extend(find_roles(store, now).into_iter().flat_map(|(_, roles)| roles));
     Some(KnownAdmins { keys, valid_until })
 }
 
@@ -208,6 +226,41 @@ mod tests {
         let record = draft.sign(&CLUSTER_ID, certificate, now, &key);
         assert_eq!(record.verify(&CLUSTER_ID, &identity.public_key()), Ok(()));
         record
+    }
+
+    #[test]
+    fn control_plane_that_is_off_keeps_no_reader_valid() {
+        let key_line = crate::admin::key_line::AdminKeyLine::parse(&crate::admin::sample::public_line(1, "")).unwrap();
+        let mut store = RecordStore::default();
+        let mut publish = |signer, role, now| {
+            let (key_line, changed_by) = (key_line.clone(), String::new());
+            let objects = [crate::admin::objects::AdminObject {
+                key_line,
+                role,
+                uid: None,
+                changed_by,
+                changed_at: 1,
+                resource_version: None,
+            }];
+            let (from_cluster, from_settings) =
+                (AdminKeySet::from_cluster(&objects), AdminKeySet::from_settings([], &objects));
+            let facts = ClusterFacts {
+                admins: Some(PublishedAdminKeys { from_cluster, from_settings }),
+                ..ClusterFacts::default()
+            };
+            for draft in plan_records(&store, &facts, signer, now) {
+                store.accept(Arc::new(sign_as(signer, draft, now))).unwrap();
+            }
+            assert_eq!(plan_records(&store, &facts, signer, now), []);
+            let keys = read_admins(&store, now).unwrap().keys;
+            assert!(!keys.is_admin(&objects[0].key_line.key), "which is all that an older node asks");
+            keys.find_role(&objects[0].key_line.key)
+        };
+        let reader = Some(model::certificates::AdminRole::Reader);
+        // Its clock is ahead, and the other one has never had a record of its own.
+        assert_eq!(publish(NodeId([3; 16]), reader, NOW + 500), reader);
+        assert_eq!(publish(ME, None, NOW), None);
+        assert_eq!(publish(ME, reader, NOW), reader);
     }
 
     fn endpoint_facts(server: &str) -> ClusterFacts {

@@ -5,32 +5,29 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::certificates::{CertificateAuthority, CertificateSpec, UnixSeconds, signing_request};
+use model::certificates::{AdminRole, UnixSeconds, signing_request};
 use model::cluster_records::objects::format_time;
 use model::cluster_records::{NEVER, TokenOrigin, TokenRecord};
 use model::exit::{CommandError, Exit};
-use model::kubernetes::API_PORT;
-use model::token::NodeRole;
 use model::welcome::tokens;
 use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
-use protocol::admin::objects::{AdminListEntry, FROM_SETTINGS, UserObject, list_admins, list_users};
-use protocol::admin::user::{self, IssuedCertificate, UserRevocation, UserSpec, format_binding_name};
+use protocol::admin::objects::{AdminListEntry, FROM_SETTINGS, list_admins, list_users, select_admins};
+use protocol::admin::user::{self};
 use protocol::admin::{AbortError, AdminRequest};
 use protocol::mesh::view::MembersAnswer;
-use serde_json::{Value, json};
+use serde_json::json;
 use tracing::info;
 
 use crate::admin::server::error::explain_host_error;
 use crate::admin::server::programs::Programs;
 use crate::admin::server::recorded_admins::RecordedAdmins;
 use crate::admin::server::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
-use crate::admin::server::store::{AccountStore, ClusterApi, find_user_bindings};
+use crate::admin::server::store::{AccountStore, ClusterApi};
 use crate::admin::server::{maintenance, removal};
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::api_client::RenewableApiClient;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::{ClusterNodeRemoval, RemovalLookup};
-use crate::enrolment::issue;
 use crate::enrolment::store::EnrolmentStore;
 use crate::mesh::{MeshStatusReader, members_socket};
 use crate::node::ThisNode;
@@ -38,11 +35,11 @@ use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 
 /// The suggested fix if the cluster does not answer. A node's own status tries no write, so it passes beside a slow webhook.
-const STATUS_HINT: &str = "see how the cluster is: kubeboot status --cluster";
+pub(super) const STATUS_HINT: &str = "see how the cluster is: kubeboot status --cluster";
 /// A command waits this long for each control plane whose API server hangs, before it asks the next one.
 const API_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn explain_failure(summary: &str, error: &HostError) -> CommandError {
+pub(super) fn explain_failure(summary: &str, error: &HostError) -> CommandError {
     explain_host_error(summary, error, STATUS_HINT)
 }
 
@@ -52,8 +49,8 @@ pub struct ControlPlaneAdmin {
     pub(in crate::admin) machine: MachineAdmin,
     /// This machine's records as a node.
     pub(in crate::admin) this_node: ThisNode,
-    accounts: AccountStore,
-    store: EnrolmentStore,
+    pub(super) accounts: AccountStore,
+    pub(super) store: EnrolmentStore,
     /// The cluster's API for everything except ConfigMaps.
     pub(in crate::admin) cluster_api: Arc<dyn ClusterApi>,
     /// Loads the facts about a node that an admin wants to remove.
@@ -142,54 +139,48 @@ impl ControlPlaneAdmin {
 
 impl AdminService for ControlPlaneAdmin {
     /// While the API does not answer, the last known list decides, whether this process or an earlier one read it.
-    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError> {
-        self.recorded_admins.is_admin(&self.this_node.settings, key)
+    fn find_role(&self, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
+        self.recorded_admins.find_role(&self.this_node.settings, key)
+    }
+
+    /// For requests about the machine alone, the last known list is enough. But changes and credentials affect the whole
+    /// cluster, so those requests need the current list.
+    fn refresh_roles(&self, request: &AdminRequest) -> Result<(), CommandError> {
+        let refreshed = if request.needs_current_admins() { self.refresh_admins() } else { Ok(()) };
+        refreshed.map_err(|error| explain_failure(request.failure_summary(), &error))
+    }
+
+    fn root(&self) -> &SystemRoot {
+        &self.machine.root
     }
 
     fn acquire_permit(&self) -> Option<Permit<'_>> {
         self.permits.try_acquire()
     }
 
-    fn handle_request(
+    fn answer_request(
         &self,
         caller: &Caller,
         request: &AdminRequest,
         now: UnixSeconds,
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
-        request.validate()?;
         let summary = request.failure_summary();
         let failed = |error: HostError| explain_failure(summary, &error);
         let invalid_request = |reason| CommandError::new(Exit::BadInput, summary, reason, "report this as a bug.");
-        // For requests about the machine alone, the last known list of admins is enough. But issued credentials can't
-        // be taken back, and changes affect the whole cluster, so those requests need the current list.
-        if caller.ssh_key.is_some() && request.needs_current_admins() {
-            self.refresh_admins().map_err(failed)?;
-        }
-        // The key was checked when the connection was authenticated. An admin who was removed since then must not use
-        // the open connection to return.
-        self.ensure_admin(caller)?;
         match request {
             AdminRequest::Kubeconfig { certificate_request, ttl } => {
                 let expected = user::describe_admin_csr();
                 let public_key = signing_request::check_signing_request(&certificate_request.0, &expected)
                     .map_err(invalid_request)?;
-                let wanted = user::describe_admin_certificate(&caller.name, *ttl);
+                let wanted = self.describe_certificate(caller, *ttl).map_err(failed)?;
                 let issued = self.issue_certificate(&wanted, &public_key, now, Vec::new()).map_err(failed)?;
                 write_json(sink, &issued)
             }
             AdminRequest::TokenCreate { .. } | AdminRequest::TokenList {} | AdminRequest::TokenRevoke { .. } => {
                 self.handle_token_request(caller, request, now, sink)
             }
-            AdminRequest::AdminAdd { key } => {
-                let line = AdminKeyLine::parse(key).map_err(HostError::unexpected).map_err(failed)?;
-                let admins = self.current_admins().map_err(failed)?;
-                let added = !admins.iter().any(|(admin, _)| admin.key == line.key)
-                    && self.accounts.set_admin(&line, true, &caller.name, now).map_err(failed)?;
-                // The admin is recorded. If the refresh fails, the next query finds the record.
-                let _ = self.refresh_admins();
-                write_json(sink, &json!({"fingerprint": line.fingerprint(), "added": added}))
-            }
+            AdminRequest::AdminAdd { key, role } => self.add_admin(caller, key, *role, now, sink),
             AdminRequest::AdminRemove { key, allow_last } => self.remove_admin(caller, key, *allow_last, now, sink),
             AdminRequest::AdminList {} => {
                 let entries: Vec<_> =
@@ -221,6 +212,7 @@ impl AdminService for ControlPlaneAdmin {
             AdminRequest::Status { .. }
             | AdminRequest::Logs { .. }
             | AdminRequest::SupportBundle {}
+            | AdminRequest::AdminHistory {}
             | AdminRequest::Inspect(_) => {
                 let result = self.machine.handle_request(request, Some(&*self.cluster_api), now, sink);
                 result.unwrap_or_else(|| {
@@ -230,8 +222,8 @@ impl AdminService for ControlPlaneAdmin {
             AdminRequest::Maintenance(operation) => {
                 let admins =
                     if request.needs_current_admins() { self.current_admins().map_err(failed)? } else { Vec::new() };
-                let admins: Vec<_> = admins.into_iter().map(|(line, _)| line).collect();
-                maintenance::handle_request(&self.machine.root, caller, operation, &admins, sink)
+
+                maintenance::handle_request(&self.machine.root, caller, operation, &select_admins(admins), sink)
             }
             AdminRequest::NodeFreeName { name } => match self.store.free_name(name).map_err(failed)? {
                 true => write_json(sink, &json!({"freed": name})),
@@ -257,7 +249,7 @@ impl AdminService for ControlPlaneAdmin {
 }
 
 impl ControlPlaneAdmin {
-    fn current_admins(&self) -> Result<Vec<(AdminKeyLine, AdminListEntry)>, HostError> {
+    pub(super) fn current_admins(&self) -> Result<Vec<(AdminKeyLine, AdminListEntry)>, HostError> {
         Ok(list_admins(&collect_settings_keys(&self.this_node.settings), &self.recorded_admins.query_admins()?))
     }
 
@@ -308,194 +300,5 @@ impl ControlPlaneAdmin {
             }
             _ => Err(failed(HostError::unexpected("a bug in kubeboot: the request is not about tokens")).into()),
         }
-    }
-
-    /// Removes an admin, but the last one only if `allow_last` is set. Without any admin, the only way to name one is
-    /// to restart a control plane with other settings.
-    fn remove_admin(
-        &self,
-        caller: &Caller,
-        key: &str,
-        allow_last: bool,
-        now: UnixSeconds,
-        sink: &mut dyn AnswerSink,
-    ) -> Result<u8, AbortError> {
-        let summary = "No admin was removed";
-        let failed = |error: HostError| explain_failure(summary, &error);
-        let matches_key = |line: &AdminKeyLine| {
-            line.fingerprint() == key.trim() || AdminKeyLine::parse(key).is_ok_and(|parsed| parsed.key == line.key)
-        };
-        let build_last_admin_error = || {
-            let reason = "it is the last admin: nobody could administer the cluster over the network any more";
-            let fix = "add another first: kubeboot admin add KEY; or, if that is what you want, --yes-remove-the-last. \
-                       Afterwards: kubeboot.admin= with another key on a control plane's kernel command line.";
-            CommandError::new(Exit::BadInput, summary, reason, fix)
-        };
-        let all = self.current_admins().map_err(failed)?;
-        let count = all.len();
-        let listed = all.into_iter().map(|(line, _)| line).find(matches_key);
-        if listed.is_some() && count == 1 && !allow_last {
-            return Err(build_last_admin_error().into());
-        }
-        // A control plane's settings may name an admin that is not recorded yet.
-        let target = listed.or_else(|| AdminKeyLine::parse(key).ok());
-        let removed = match &target {
-            Some(line) => self.accounts.set_admin(line, false, &caller.name, now).map_err(failed)?,
-            None => false,
-        };
-        let Some(line) = target.filter(|_| removed) else {
-            let reason = "there is no such admin";
-            let fix =
-                "list the admins: kubeboot admin list; an admin who is not listed can be removed by the whole key";
-            return Err(CommandError::new(Exit::Failure, summary, reason, fix).into());
-        };
-        // Two admins may remove each other at the same time. Because both requests check again afterwards, at least one
-        // of them restores the removed key.
-        let remaining = self.current_admins().map_err(failed)?;
-        if remaining.is_empty() && count > 0 && !allow_last {
-            self.accounts.set_admin(&line, true, &caller.name, now).map_err(|reason| {
-                failed(reason).with_state(format!("{} was removed, and no admin is left.", line.fingerprint()))
-            })?;
-            return Err(build_last_admin_error().into());
-        }
-        write_json(sink, &json!({"fingerprint": line.fingerprint(), "left": remaining.len()}))
-    }
-
-    fn issue_certificate(
-        &self,
-        request: &CertificateSpec,
-        public_key: &[u8],
-        now: UnixSeconds,
-        notes: Vec<String>,
-    ) -> Result<IssuedCertificate, HostError> {
-        let floating = self.this_node.settings.api.address.map(|address| SocketAddr::new(address, API_PORT));
-        let servers = floating.into_iter().chain(self.list_api_servers()?).collect();
-        Ok(IssuedCertificate {
-            user: request.common_name.clone(),
-            certificate: issue::sign_certificate(&self.machine.root, request, public_key, now)?,
-            authority: issue::read_public_file(&self.machine.root, CertificateAuthority::Cluster.certificate_path())?,
-            servers,
-            expires: user::format_expiry(now, request.lifetime),
-            notes,
-        })
-    }
-
-    /// Lists the API servers of all control planes: first those that serve now, then recorded ones that are just
-    /// starting or switched off.
-    fn list_api_servers(&self) -> Result<Vec<SocketAddr>, HostError> {
-        let mut servers = self.cluster_api.list_api_servers()?;
-        let enrolled = self.store.list_nodes(&mut Vec::new())?.into_iter().filter(|node| node.enrolled);
-        let control_planes = enrolled.filter(|node| node.record.role == NodeRole::ControlPlane);
-        for address in control_planes.map(|node| node.record.address) {
-            if !servers.iter().any(|server| server.ip() == address) {
-                servers.push(SocketAddr::new(address, API_PORT));
-            }
-        }
-        if servers.is_empty() {
-            servers.push(SocketAddr::new(self.address(), API_PORT));
-        }
-        Ok(servers)
-    }
-
-    /// Records the user first, so that no certificate exists without a record. Then binds the role and issues the
-    /// certificate.
-    fn create_user(
-        &self,
-        caller: &Caller,
-        user: &UserSpec,
-        public_key: &[u8],
-        now: UnixSeconds,
-        sink: &mut dyn AnswerSink,
-    ) -> Result<u8, AbortError> {
-        let name = &user.name;
-        let failed = |state: &str| {
-            let state = state.to_owned();
-            move |reason: HostError| {
-                CommandError::new(Exit::Failure, "No user was created", reason, STATUS_HINT).with_state(&state)
-            }
-        };
-        let build_record = |before: Option<&UserObject>| UserObject::new(user, &caller.name, now, before);
-        self.accounts.set_user(name, build_record).map_err(failed("Nothing was changed."))?;
-        let failed_after_record =
-            failed(&format!("{name} is recorded and has no new certificate; the same command continues."));
-        let before = find_user_bindings(&*self.cluster_api, name).map_err(&failed_after_record)?;
-        let (own, others): (Vec<_>, Vec<_>) = before.into_iter().partition(|binding| binding.managed_by_kubeboot);
-        // The role of a binding can't be changed, so another role needs another binding.
-        for outdated in own.iter().filter(|binding| !user.is_bound_by(binding)) {
-            self.cluster_api.delete(&outdated.api_path()).map_err(&failed_after_record)?;
-        }
-        self.cluster_api.apply(&user.role_binding()).map_err(&failed_after_record)?;
-        let namespace_path = user.namespace.as_ref().map(|namespace| format!("/api/v1/namespaces/{namespace}"));
-        let namespace =
-            namespace_path.map_or(Ok(Value::Null), |path| self.cluster_api.get(&path)).map_err(&failed_after_record)?;
-        let mut notes: Vec<String> = user.escalation_warning(&namespace).map(str::to_owned).into_iter().collect();
-        notes.extend(others.iter().map(|binding| format!("{binding} names this user, too")));
-        let issued =
-            self.issue_certificate(&user.certificate_spec(), public_key, now, notes).map_err(failed_after_record)?;
-        write_json(sink, &issued)
-    }
-
-    fn revoke_user(
-        &self,
-        caller: &Caller,
-        name: &str,
-        now: UnixSeconds,
-        sink: &mut dyn AnswerSink,
-    ) -> Result<u8, AbortError> {
-        let summary = "No user was revoked";
-        let failed = |error: HostError| explain_failure(summary, &error);
-        let user = self.accounts.get_user(name).map_err(failed)?;
-        let bindings = find_user_bindings(&*self.cluster_api, name).map_err(failed)?;
-        if user.is_none() && bindings.is_empty() {
-            let reason = format!("there is no user {name}");
-            return Err(CommandError::new(Exit::Failure, summary, reason, "list the users: kubeboot user list").into());
-        }
-        let (own, others): (Vec<_>, Vec<_>) = bindings.into_iter().partition(|binding| binding.managed_by_kubeboot);
-        let mut deleted_bindings = Vec::new();
-        for binding in &own {
-            self.cluster_api.delete(&binding.api_path()).map_err(|reason| match deleted_bindings.as_slice() {
-                [] => failed(reason),
-                deleted => failed(reason).with_state(format!("Deleted: {}.", deleted.join(", "))),
-            })?;
-            deleted_bindings.push(binding.to_string());
-        }
-        if let Some(user) = &user {
-            let revoked = |before: Option<&UserObject>| UserObject {
-                revoked: true,
-                changed_by: caller.name.clone(),
-                changed_at: now,
-                ..before.unwrap_or(user).clone()
-            };
-            let state = format!("{} was deleted, but the user is not recorded as revoked.", format_binding_name(name));
-            self.accounts.set_user(name, revoked).map_err(|reason| failed(reason).with_state(state))?;
-        }
-        let still_valid = user.filter(|user| user.expires > now);
-        let revocation = UserRevocation {
-            name: name.to_owned(),
-            certificate_until: still_valid.as_ref().map(|user| format_time(user.expires)),
-            deleted_bindings,
-            remaining_bindings: others.iter().map(ToString::to_string).collect(),
-            groups: still_valid.map(|user| user.groups).unwrap_or_default(),
-        };
-        write_json(sink, &revocation)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::admin::server::control_plane::*;
-    use crate::api_client::ApiError;
-
-    #[test]
-    fn write_that_times_out_leads_to_the_status_that_tries_a_write() {
-        let error = ApiError::Unreachable {
-            server: "https://a".into(),
-            reason: std::io::ErrorKind::TimedOut.into(),
-            is_sent_write: true,
-        };
-        let report = explain_failure("No token was created", &error.into()).report;
-        assert_eq!(report.reasons, ["a request to the API server at https://a timed out"]);
-        assert!(report.state.starts_with("It may have been done"), "{report:?}");
-        assert!(report.fix[0].ends_with("kubeboot status --cluster"), "{report:?}");
     }
 }

@@ -1,6 +1,7 @@
 //! The server's side of the admin API. `session` serves a connection, `control_plane` and `worker` handle the requests
 //! of their role, and `maintenance` passes those that change a machine on to a file for each subject.
 
+mod accounts;
 mod addons;
 pub mod cluster_status;
 pub mod control_plane;
@@ -9,6 +10,7 @@ mod error;
 mod etcd_data;
 mod etcd_recovery;
 mod fence;
+mod history;
 mod inspection;
 mod keepalive;
 mod logs;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
+use model::certificates::AdminRole;
 use model::settings::Settings;
 use protocol::admin::key_line::collect_settings_keys;
 use protocol::admin::objects::{AdminObject, list_admins};
@@ -88,26 +89,27 @@ impl RecordedAdmins {
         Ok(admins)
     }
 
-    /// Returns whether a key is an admin's, recorded by the cluster or named by `settings`. While the API does not
-    /// answer, the last known list decides. Admins that were removed according to this machine's disk or to the mesh
-    /// are rejected even then, because these sources may be newer.
+    /// Returns the role of a key that the cluster has recorded, or that `settings` name. While the API does not answer,
+    /// the last known list decides. But this machine's disk and the mesh may be newer, and nobody can tell, so the lowest
+    /// role that any of them knows counts.
     ///
     /// # Errors
     /// The API does not answer, and the cache on disk can't be read.
-    pub fn is_admin(&self, settings: &Settings, key: &[u8]) -> Result<bool, HostError> {
-        let is_listed = |admins: &[AdminObject]| {
-            list_admins(&collect_settings_keys(settings), admins).iter().any(|(line, _)| line.key == key)
+    pub fn find_role(&self, settings: &Settings, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
+        let find_listed = |admins: &[AdminObject]| {
+            let rows = list_admins(&collect_settings_keys(settings), admins);
+            rows.into_iter().find(|(line, _)| line.key == key).map(|(_, entry)| entry.role)
         };
         if let Some(admins) = self.query_unless_hanging() {
-            return Ok(is_listed(&admins));
+            return Ok(find_listed(&admins));
         }
-        let latest = self.lock_latest().admins.clone();
-        match latest {
-            Some(admins) => Ok(is_listed(&admins)
-                && !admin_cache::is_removed(&self.root, key)?
-                && !self.mesh_admins().is_some_and(|known| known.keys.has_removed(key))),
-            None => self.is_admin_offline(settings, key),
+        let (cached, mesh) = (admin_cache::find_role(&self.root, settings, key)?, self.mesh_admins());
+        let published = mesh.as_ref().and_then(|known| known.keys.find_role(key));
+        let mut role = self.lock_latest().admins.as_deref().map_or(cached.or(published), find_listed);
+        if admin_cache::is_removed(&self.root, key)? {
+            role = role.min(cached);
         }
+        Ok(if mesh.is_some_and(|known| known.keys.has_removed(key)) { role.min(published) } else { role })
     }
 
     /// Returns the admins according to the mesh's valid records, if there is a mesh.
@@ -128,17 +130,6 @@ impl RecordedAdmins {
         answer.recv_timeout(LOOKUP_TIMEOUT).unwrap_or_else(|error| {
             *self.api_retry_at.lock().unwrap_or_else(PoisonError::into_inner) = clock::monotonic() + API_RETRY_DELAY;
             Err(HostError::unexpected(error))
-        })
-    }
-
-    /// Decides by the cache of earlier processes and by the mesh. A key that either of them knows as removed is
-    /// rejected, because nobody can tell which of them is newer.
-    fn is_admin_offline(&self, settings: &Settings, key: &[u8]) -> Result<bool, HostError> {
-        let is_cached = admin_cache::is_admin(&self.root, settings, key)?;
-        Ok(match self.mesh_admins() {
-            Some(known) if known.keys.has_removed(key) => false,
-            Some(known) => is_cached || known.keys.is_admin(key) && !admin_cache::is_removed(&self.root, key)?,
-            None => is_cached,
         })
     }
 
@@ -199,7 +190,7 @@ mod tests {
         let _no_answer = api.answers.lock().unwrap();
         let recorded_admins = RecordedAdmins::new(&SystemRoot::at(folder.path()), api.clone());
         let settings = Settings { admin: vec![public_line(ADA, "somebody")], ..Settings::default() };
-        let is_admin = |key: u8| recorded_admins.is_admin(&settings, &key_line(key).key);
+        let is_admin = |key: u8| recorded_admins.find_role(&settings, &key_line(key).key).map(|role| role.is_some());
         assert_eq!([ADA, BOB, ADA].map(is_admin), [Ok(true), Ok(false), Ok(true)]);
         assert!(api.calls.load(Ordering::Acquire) <= 1, "only the first lookup waits");
     }
@@ -211,7 +202,8 @@ mod tests {
     fn mesh_with_removed(removed: &[u8]) -> MeshStatusReader {
         let object = |key: &u8| AdminObject {
             key_line: key_line(*key),
-            listed: false,
+            role: None,
+            uid: None,
             changed_by: "test".into(),
             changed_at: 1,
             resource_version: None,
@@ -232,7 +224,7 @@ mod tests {
         let recorded_admins = RecordedAdmins::new(&root, api.clone()).with_mesh(Some(mesh_with_removed(&[BOB])));
         let admin = [ADA, BOB, CARL].map(|key| public_line(key, "somebody")).into();
         let settings = Settings { admin, ..Settings::default() };
-        let is_admin = |key: u8| recorded_admins.is_admin(&settings, &key_line(key).key);
+        let is_admin = |key: u8| recorded_admins.find_role(&settings, &key_line(key).key).map(|role| role.is_some());
         assert_eq!(
             [ADA, BOB, CARL].map(is_admin),
             [Ok(true), Ok(true), Ok(true)],

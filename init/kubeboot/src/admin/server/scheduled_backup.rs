@@ -9,7 +9,7 @@ use model::health::Outcome;
 use model::paths;
 use protocol::admin::key_line::collect_settings_keys;
 use protocol::admin::maintenance::is_recipient;
-use protocol::admin::objects::list_admins;
+use protocol::admin::objects::{list_admins, select_admins};
 use tracing::{info, warn};
 
 use crate::admin::server::etcd_data::{describe_versions, list_recipients};
@@ -76,7 +76,7 @@ fn upload_backup(
 ) -> Result<(), HostError> {
     let recorded = AccountStore::new(client.clone()).list_admins()?;
     let admins = list_admins(&collect_settings_keys(&this_node.settings), &recorded);
-    let recipients = list_recipients(&Vec::from_iter(admins.into_iter().map(|(line, _)| line)), &schedule.recipients);
+    let recipients = list_recipients(&select_admins(admins), &schedule.recipients);
     if recipients.is_empty() {
         return Err(HostError::unexpected("no admin has an ssh-ed25519 or ssh-rsa key, and there are no recipients"));
     }

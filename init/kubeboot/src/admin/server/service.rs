@@ -1,22 +1,22 @@
-//! What the admin API of every node has in common: the sender of a request, the check whether it is an admin, the limit
+//! What the admin API of every node has in common: the sender of a request, the check of its role, the limit
 //! of concurrent requests, and the requests that a node answers about itself.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use model::certificates::UnixSeconds;
+use model::certificates::{AdminRole, UnixSeconds};
 use model::exit::{CommandError, Exit};
 use protocol::admin::{AbortError, AdminRequest, MAX_CONCURRENT_REQUESTS};
 
 use crate::admin::server::logs::{LogRequest, write_logs};
 use crate::admin::server::programs::Programs;
 use crate::admin::server::store::ClusterApi;
-use crate::admin::server::{inspection, support_bundle};
+use crate::admin::server::{history, inspection, support_bundle};
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::mesh::members_socket;
 use crate::sys::error::HostError;
-use crate::sys::process;
 use crate::sys::root::SystemRoot;
+use crate::sys::{clock, process};
 
 /// Timeout of `kubeboot status`. Its health checks query every service of the node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,42 +32,88 @@ pub struct Caller {
 
 /// A node that handles the requests of admins.
 pub trait AdminService: Send + Sync {
-    /// Returns whether this ssh public key (wire format) is an admin's, as far as this node can know.
+    /// Returns the directory that stands for `/`.
+    fn root(&self) -> &SystemRoot;
+
+    /// Returns the role of this ssh public key (wire format), as far as this node can know.
     ///
     /// # Errors
     /// This node can't know at the moment.
-    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError>;
+    fn find_role(&self, key: &[u8]) -> Result<Option<AdminRole>, HostError>;
+
+    /// Reads the roles anew, if the last known ones are not good enough for this request.
+    ///
+    /// # Errors
+    /// The cluster does not answer.
+    fn refresh_roles(&self, _: &AdminRequest) -> Result<(), CommandError> {
+        Ok(())
+    }
 
     /// Takes a permit to handle a request, or returns `None` if too many requests are running.
     fn acquire_permit(&self) -> Option<Permit<'_>>;
 
-    /// Handles a request and returns the exit code for the command.
+    /// Carries out a request that [`handle_request`] has allowed, and returns the exit code for the command.
     ///
     /// # Errors
     /// [`AbortError`]: why the request failed, and what state it left.
-    fn handle_request(
+    fn answer_request(
         &self,
         caller: &Caller,
         request: &AdminRequest,
         now: UnixSeconds,
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError>;
+}
 
-    /// Checks that the sender is still an admin.
-    ///
-    /// # Errors
-    /// The admin was removed, or this node can't know at the moment.
-    fn ensure_admin(&self, caller: &Caller) -> Result<(), AbortError> {
-        let summary = "The cluster no longer accepts this admin";
-        match caller.ssh_key.as_ref().map_or(Ok(true), |key| self.is_admin(key)) {
-            Ok(true) => Ok(()),
-            Ok(false) => {
-                Err(CommandError::new(Exit::Rejected, summary, "it was removed", "ask another admin to add the key.")
-                    .into())
-            }
-            Err(reason) => {
-                Err(CommandError::new(Exit::Failure, summary, reason, "see how the cluster is: kubeboot status").into())
-            }
+/// The one way of every request: it is validated, allowed by its sender's role, recorded, and answered.
+///
+/// # Errors
+/// [`AbortError`]: why the request failed, and what state it left.
+pub fn handle_request(
+    service: &dyn AdminService,
+    caller: &Caller,
+    request: &AdminRequest,
+    now: UnixSeconds,
+    sink: &mut dyn AnswerSink,
+) -> Result<u8, AbortError> {
+    request.validate()?;
+    if caller.ssh_key.is_some() {
+        service.refresh_roles(request)?;
+    }
+    // The key was checked when the connection was authenticated. An admin who was removed since then must not use the
+    // open connection to return.
+    let role = authorize(service, caller, request)?;
+    if request.least_role() == AdminRole::Reader {
+        return service.answer_request(caller, request, now, sink);
+    }
+    // The first line comes before the work, which may end in a reboot.
+    history::append_line(service.root(), now, &format!("{} ({role}): {request}", caller.name));
+    service.answer_request(caller, request, now, sink).inspect_err(|_| {
+        history::append_line(
+            service.root(),
+            clock::unix_seconds(),
+            &format!("{} ({role}): {request}: failed", caller.name),
+        );
+    })
+}
+
+/// Checks that the sender's key may still send this request, and returns its role.
+///
+/// # Errors
+/// The key was removed, its role is too low, or this node can't know at the moment.
+pub fn authorize(
+    service: &dyn AdminService,
+    caller: &Caller,
+    request: &AdminRequest,
+) -> Result<AdminRole, CommandError> {
+    let summary = "The cluster no longer accepts this admin";
+    match caller.ssh_key.as_ref().map_or(Ok(Some(AdminRole::Admin)), |key| service.find_role(key)) {
+        Ok(Some(role)) => request.check_role(role).map(|()| role),
+        Ok(None) => {
+            Err(CommandError::new(Exit::Rejected, summary, "it was removed", "ask another admin to add the key."))
+        }
+        Err(reason) => {
+            Err(CommandError::new(Exit::Failure, summary, reason, "see how the cluster is: kubeboot status"))
         }
     }
 }
@@ -122,6 +168,7 @@ impl MachineAdmin {
             AdminRequest::SupportBundle {} => {
                 support_bundle::write_bundle(&self.root, &self.programs, cluster_api, now, sink)
             }
+            AdminRequest::AdminHistory {} => history::write_history(&self.root, sink),
             AdminRequest::Members {} => members_socket::load_mesh_view(&self.root)
                 .map_err(AbortError::from)
                 .and_then(|view| write_json(sink, &view)),

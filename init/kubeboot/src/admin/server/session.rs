@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use model::exit::{CommandError, Exit};
 use protocol::admin::frame::{Frame, max_length};
-use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, exchange};
+use protocol::admin::{ADMIN_REQUEST_TIMEOUT, AbortError, AdminRequest, exchange};
 use tracing::info;
 
-use crate::admin::server::service::{AdminService, Caller};
+use crate::admin::server::service::{AdminService, Caller, authorize, handle_request};
 use crate::admin::sink::AnswerSink;
 use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::sys::clock;
@@ -33,9 +33,9 @@ pub fn serve_admin(channel: &mut Channel, service: &dyn AdminService, caller: &C
     };
     let start = Instant::now();
     channel.set_timeouts(ChannelTimeouts { message: CLIENT_TIMEOUT, total: request.session_timeout() });
-    let mut sink = FrameSink { channel, service, caller, is_closed: false };
+    let mut sink = FrameSink { channel, service, caller, request: &request, is_closed: false };
     let result = match service.acquire_permit() {
-        Some(_permit) => service.handle_request(caller, &request, clock::unix_seconds(), &mut sink),
+        Some(_permit) => handle_request(service, caller, &request, clock::unix_seconds(), &mut sink),
         None => Err(AbortError::Failed(CommandError::new(
             Exit::Failure,
             request.failure_summary(),
@@ -69,6 +69,7 @@ struct FrameSink<'a> {
     channel: &'a mut Channel,
     service: &'a dyn AdminService,
     caller: &'a Caller,
+    request: &'a AdminRequest,
     is_closed: bool,
 }
 
@@ -98,9 +99,9 @@ impl AnswerSink for FrameSink<'_> {
         Ok(())
     }
 
-    /// Ends the answer if the admin was removed in the meantime.
+    /// Ends the answer if the admin was removed in the meantime, or has lost the role for it.
     fn keep_alive(&mut self) -> Result<(), AbortError> {
-        self.service.ensure_admin(self.caller)?;
+        authorize(self.service, self.caller, self.request)?;
         self.send(&Frame::Data(Vec::new()))
     }
 }

@@ -1,15 +1,17 @@
 //! Stores admins and users in the cluster's API, and finds the bindings that give users their roles.
 
+use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH, Node};
+use model::certificates::AdminRole;
 use model::cluster_records::objects::KIND_LABEL;
 use model::newer_data::ReadError;
 use protocol::admin::key_line::AdminKeyLine;
 use protocol::admin::objects::{
-    ADMIN_KIND, AdminObject, UserObject, format_admin_object_name, format_user_object_name,
+    ADMIN_KIND, AdminObject, UserObject, format_admin_object_name, format_certificate_uid, format_user_object_name,
 };
 use protocol::admin::user::{USER_KIND, UserBinding};
 use protocol::enrolment::admission_transaction::{ApiRequest, ApiResponse};
@@ -19,6 +21,7 @@ use tracing::warn;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::api_client::{RenewableApiClient, list_published_servers};
 use crate::sys::error::HostError;
+use crate::sys::random;
 
 /// Maximum number of attempts to change an object while others change it too.
 const MAX_ATTEMPTS: usize = 8;
@@ -142,36 +145,56 @@ impl AccountStore {
     /// # Errors
     /// A call fails.
     pub fn add_admin_if_unknown(&self, line: &AdminKeyLine, changed_by: &str, now: u64) -> Result<bool, HostError> {
-        let admin = build_admin_record(line, true, changed_by, now, None);
+        let admin = build_admin_record(line, Some(AdminRole::Admin), changed_by, now).to_config_map();
         self.update_object(&format_admin_object_name(&line.key), |before| Ok(before.is_none().then(|| admin.clone())))
     }
 
-    /// Records an admin as listed or as removed. Returns false if that is recorded already.
+    /// Records a key's role, or without one its removal. Either revokes its certificates, unless it is a new admin.
+    /// Returns false if that is recorded already.
     ///
     /// # Errors
     /// A call fails, or the object is damaged.
-    pub fn set_admin(&self, line: &AdminKeyLine, listed: bool, changed_by: &str, now: u64) -> Result<bool, HostError> {
+    pub fn set_admin(
+        &self,
+        line: &AdminKeyLine,
+        role: Option<AdminRole>,
+        changed_by: &str,
+        now: u64,
+    ) -> Result<bool, HostError> {
         let change = |before: Option<&Value>| -> Result<Option<Value>, HostError> {
             let before = before.map(AdminObject::from_config_map).transpose().map_err(HostError::unexpected)?;
-            if before.as_ref().is_some_and(|before| before.listed == listed) {
+            if before.as_ref().is_some_and(|before| before.role == role) {
                 return Ok(None);
             }
+            // A key without a record may have had an admin's certificates, by a control plane's settings.
+            let needs_uid = role.is_some_and(|role| before.is_some() || !role.is_admin());
+            let uid = needs_uid.then(|| format_certificate_uid(random::generate_bytes()));
             let resource_version = before.and_then(|before| before.resource_version);
-            Ok(Some(build_admin_record(line, listed, changed_by, now, resource_version)))
+            Ok(Some(
+                AdminObject { uid, resource_version, ..build_admin_record(line, role, changed_by, now) }
+                    .to_config_map(),
+            ))
         };
         self.update_object(&format_admin_object_name(&line.key), change)
     }
 
-    /// Records the user that `set` returns. `set` receives the previous record of this name.
+    /// Records the user that `set` returns, and returns it. `set` receives the previous record of this name.
     ///
     /// # Errors
     /// A call fails, or the object is damaged.
-    pub fn set_user(&self, name: &str, set: impl Fn(Option<&UserObject>) -> UserObject) -> Result<(), HostError> {
+    pub fn set_user(
+        &self,
+        name: &str,
+        set: impl Fn(Option<&UserObject>) -> UserObject,
+    ) -> Result<UserObject, HostError> {
+        let written = RefCell::new(set(None));
         let set = |before: Option<&Value>| -> Result<Option<Value>, HostError> {
             let before = before.map(UserObject::from_config_map).transpose().map_err(HostError::unexpected)?;
-            Ok(Some(set(before.as_ref()).to_config_map()))
+            written.replace(set(before.as_ref()));
+            Ok(Some(written.borrow().to_config_map()))
         };
-        self.update_object(&format_user_object_name(name), set).map(drop)
+        self.update_object(&format_user_object_name(name), set)?;
+        Ok(written.into_inner())
     }
 
     /// Changes one object, and tries again if others change it at the same time. `change` receives the current object
@@ -195,9 +218,9 @@ impl AccountStore {
     }
 }
 
-fn build_admin_record(line: &AdminKeyLine, listed: bool, by: &str, now: u64, version: Option<String>) -> Value {
+fn build_admin_record(line: &AdminKeyLine, role: Option<AdminRole>, by: &str, now: u64) -> AdminObject {
     let (key_line, changed_by) = (line.clone(), by.to_owned());
-    AdminObject { key_line, listed, changed_by, changed_at: now, resource_version: version }.to_config_map()
+    AdminObject { key_line, role, uid: None, changed_by, changed_at: now, resource_version: None }
 }
 
 /// Finds the bindings that name a user.

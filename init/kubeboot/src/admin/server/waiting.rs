@@ -1,6 +1,6 @@
 //! The admin API of a machine whose boot waits or has failed. It needs none of a node's records.
 
-use model::certificates::UnixSeconds;
+use model::certificates::{AdminRole, UnixSeconds};
 use model::exit::{CommandError, Exit};
 use protocol::admin::maintenance::{MaintenanceRequest, ResetTarget, SettingsAction};
 use protocol::admin::{AbortError, AdminRequest};
@@ -68,23 +68,25 @@ impl WaitingAdmin {
 }
 
 impl AdminService for WaitingAdmin {
-    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError> {
+    fn find_role(&self, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
         (self.admin_lookup)(key)
+    }
+
+    fn root(&self) -> &SystemRoot {
+        &self.machine.root
     }
 
     fn acquire_permit(&self) -> Option<Permit<'_>> {
         self.permits.try_acquire()
     }
 
-    fn handle_request(
+    fn answer_request(
         &self,
-        caller: &Caller,
+        _: &Caller,
         request: &AdminRequest,
         now: UnixSeconds,
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
-        request.validate()?;
-        self.ensure_admin(caller)?;
         let answered = match request {
             AdminRequest::Maintenance(request) => self.maintain(request, sink),
             _ => self.machine.handle_request(request, None, now, sink),

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use model::certificates::UnixSeconds;
+use model::certificates::{AdminRole, UnixSeconds};
 use protocol::admin::worker_rejection::reject_on_worker;
 use protocol::admin::{AbortError, AdminRequest};
 
@@ -14,8 +14,8 @@ use crate::enrolment::client as enrolment_client;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
 
-/// Returns whether an ssh public key (wire format) belongs to an admin, or a message that says why this is unknown.
-pub type AdminLookup = dyn Fn(&[u8]) -> Result<bool, HostError> + Send + Sync;
+/// Returns the role of an ssh public key (wire format), or a message that says why this is unknown.
+pub type AdminLookup = dyn Fn(&[u8]) -> Result<Option<AdminRole>, HostError> + Send + Sync;
 
 /// The admin service of a worker.
 pub struct WorkerAdmin {
@@ -58,23 +58,25 @@ impl WorkerAdmin {
 
 impl AdminService for WorkerAdmin {
     /// Uses the mesh's records, because a worker may not read the cluster's.
-    fn is_admin(&self, key: &[u8]) -> Result<bool, HostError> {
+    fn find_role(&self, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
         (self.admin_lookup)(key)
+    }
+
+    fn root(&self) -> &SystemRoot {
+        &self.machine.root
     }
 
     fn acquire_permit(&self) -> Option<Permit<'_>> {
         self.permits.try_acquire()
     }
 
-    fn handle_request(
+    fn answer_request(
         &self,
         caller: &Caller,
         request: &AdminRequest,
         now: UnixSeconds,
         sink: &mut dyn AnswerSink,
     ) -> Result<u8, AbortError> {
-        request.validate()?;
-        self.ensure_admin(caller)?;
         if *request == (AdminRequest::ControlPlanes {}) {
             return write_json(sink, &self.known_control_planes());
         }

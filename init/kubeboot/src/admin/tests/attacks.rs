@@ -156,7 +156,7 @@ fn removed_admin_cannot_return_over_an_open_connection() {
     let mut channel = connect_as_admin(&cluster, &cluster.address, ADA);
     let remove = AdminRequest::AdminRemove { key: public_line(ADA, ""), allow_last: false };
     let _: Value = cluster.request_json(BOB, &remove);
-    let back = AdminRequest::AdminAdd { key: public_line(ADA, "") };
+    let back = AdminRequest::AdminAdd { key: public_line(ADA, ""), role: None };
     channel.send(&Frame::Request(back.to_json()).encode().unwrap()).unwrap();
     assert_eq!(receive_error(&mut channel).exit, Exit::Rejected);
     assert_eq!(cluster.request(ADA, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
@@ -266,14 +266,14 @@ fn admins_who_remove_each_other_at_once_leave_one_admin() {
                 let caller = build_caller(number);
                 let remove = AdminRequest::AdminRemove { key, allow_last: false };
                 scope.spawn(move || {
-                    service.handle_request(&caller, &remove, clock::unix_seconds(), &mut Vec::new()).is_ok()
+                    handle_request(service, &caller, &remove, clock::unix_seconds(), &mut Vec::new()).is_ok()
                 });
             }
         });
-        let listed = |number| cluster.control_plane.admin.is_admin(&decode_public_key(number)).unwrap();
+        let listed = |number| cluster.control_plane.admin.find_role(&decode_public_key(number)).unwrap().is_some();
         assert!(listed(ADA) || listed(BOB));
         for number in [ADA, BOB] {
-            let add = AdminRequest::AdminAdd { key: public_line(number, "") };
+            let add = AdminRequest::AdminAdd { key: public_line(number, ""), role: None };
             assert_eq!(cluster.request_as_root(&add).unwrap(), 0);
         }
     }

@@ -91,7 +91,7 @@ impl Workstation {
     fn create_admin(&self, command: &str, passphrase: &str) -> AdminKeyLine {
         self.create_key(command, passphrase);
         let key_line = AdminKeyLine::parse(&std::fs::read_to_string(self.path("key.pub")).unwrap()).unwrap();
-        self.0.cluster.request_as_root(&AdminRequest::AdminAdd { key: key_line.text() }).unwrap();
+        self.0.cluster.request_as_root(&AdminRequest::AdminAdd { key: key_line.text(), role: None }).unwrap();
         self.0.publish_admins(&[AdminObject { key_line: key_line.clone(), ..make_admin_object(BOB, true) }]);
         key_line
     }

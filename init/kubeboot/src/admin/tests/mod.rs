@@ -7,6 +7,7 @@ mod machine;
 mod nodes;
 mod real;
 mod requests;
+mod roles;
 mod ssh_identity;
 mod waiting;
 mod without_api;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use model::certificates::AdminRole;
 use model::exit::{CommandError, Exit};
 use model::paths;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
@@ -38,7 +40,7 @@ use crate::admin::client::ssh_identity::SshKeySources;
 use crate::admin::client::{AdminClient, AdminConnection};
 use crate::admin::server::control_plane::ControlPlaneAdmin;
 use crate::admin::server::programs::Programs;
-use crate::admin::server::service::{AdminService, Caller};
+use crate::admin::server::service::{AdminService, Caller, handle_request};
 use crate::admin::server::store::ClusterApi;
 use crate::api_client::config_maps::ConfigMapApi;
 use crate::cluster::node_removal::RemovalLookup;
@@ -289,12 +291,13 @@ impl TestCluster {
     /// Handles a request of root on the control plane itself.
     fn request_as_root(&self, request: &AdminRequest) -> Result<u8, AbortError> {
         let admin = &self.control_plane.admin;
-        admin.handle_request(&admin.local_caller(), request, clock::unix_seconds(), &mut Vec::new())
+        handle_request(admin, &admin.local_caller(), request, clock::unix_seconds(), &mut Vec::new())
     }
 
     /// Adds an admin, as [`ADA`].
     fn add_admin(&self, number: u8, comment: &str) {
-        let _: Value = self.request_json(ADA, &AdminRequest::AdminAdd { key: public_line(number, comment) });
+        let _: Value =
+            self.request_json(ADA, &AdminRequest::AdminAdd { key: public_line(number, comment), role: None });
     }
 }
 

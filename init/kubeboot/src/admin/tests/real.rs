@@ -1,5 +1,7 @@
 //! Two control planes with a real etcd and a real API server, and what their certificates allow.
 
+mod roles;
+
 use std::process::Command;
 
 use model::certificates::{CertificateSpec, DAY};
@@ -52,8 +54,17 @@ impl RealCluster {
         spec: &CertificateSpec,
         request: impl FnOnce(Base64Bytes) -> AdminRequest,
     ) -> (IssuedCertificate, ApiClient) {
+        self.issue_client_as((plane, ADA), spec, request)
+    }
+
+    fn issue_client_as(
+        &self,
+        (plane, number): (usize, u8),
+        spec: &CertificateSpec,
+        request: impl FnOnce(Base64Bytes) -> AdminRequest,
+    ) -> (IssuedCertificate, ApiClient) {
         let (der, key) = keys::create_signing_request(spec).unwrap();
-        let issued: IssuedCertificate = self.request_json(plane, ADA, &request(Base64Bytes(der)));
+        let issued: IssuedCertificate = self.request_json(plane, number, &request(Base64Bytes(der)));
         let server = format!("https://127.0.0.1:{}", fixture::API_PORT);
         let (ca, certificate) = (issued.authority.as_bytes(), issued.certificate.as_bytes());
         let text = kubeconfig::render_for_user(&issued.user, Some(&server), &[], ca, certificate, key.as_bytes());
@@ -123,10 +134,12 @@ fn admins_manage_two_control_planes_with_a_real_api_server() {
     check_control_plane_token(&cluster, &this_node.cluster.identity_public_key());
     check_admin_kubeconfig(&cluster);
     check_user_permissions(&cluster);
+    roles::check_kubeconfigs_of_roles(&cluster);
+    roles::check_revocations(&cluster, &root);
 }
 
 fn check_adding_and_removing_admins(cluster: &RealCluster) {
-    let add = AdminRequest::AdminAdd { key: public_line(BOB, "bob") };
+    let add = AdminRequest::AdminAdd { key: public_line(BOB, "bob"), role: None };
     let remove = |number, allow_last| AdminRequest::AdminRemove { key: public_line(number, ""), allow_last };
     assert_eq!(cluster.request(1, BOB, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     assert_eq!(cluster.request_json::<Value>(0, ADA, &add)["added"], json!(true));
@@ -158,7 +171,8 @@ fn check_adding_and_removing_admins(cluster: &RealCluster) {
         assert!(are_admins.contains(&true), "nobody is left: {results:?}");
         // The remaining admin adds the other one again.
         let (remaining, other) = if are_admins[0] { (ADA, BOB) } else { (BOB, ADA) };
-        let back = AdminRequest::AdminAdd { key: public_line(other, if other == ADA { "ada" } else { "bob" }) };
+        let back =
+            AdminRequest::AdminAdd { key: public_line(other, if other == ADA { "ada" } else { "bob" }), role: None };
         let _: Value = cluster.request_json(0, remaining, &back);
     }
     let _: Value = cluster.request_json(0, ADA, &remove(BOB, false));

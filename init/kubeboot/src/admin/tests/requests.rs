@@ -36,7 +36,7 @@ fn admin_gets_kubeconfig_without_sending_its_private_key() {
     let certificate_fields = verification::parse_certificate(issued.certificate.as_bytes()).unwrap();
     let authority = verification::parse_certificate(issued.authority.as_bytes()).unwrap();
     let fingerprint = protocol::ssh::format_fingerprint(&decode_public_key(ADA));
-    let expected = user::describe_admin_certificate(&fingerprint, 7 * DAY);
+    let expected = user::describe_admin_certificate(&fingerprint, AdminRole::Admin, 7 * DAY);
     assert_eq!(verification::verify_leaf(&certificate_fields, &authority, &expected, clock::unix_seconds()), Ok(()));
     assert_eq!(verification::derive_public_key(key.as_bytes()), Ok(certificate_fields.public_key.clone()));
     assert_eq!(issued.user, format!("admin:{}", &fingerprint["SHA256:".len()..][..12]));
@@ -100,7 +100,8 @@ fn admins_are_added_listed_and_removed_permanently() {
     let entries: Vec<AdminListEntry> = cluster.request_json(BOB, &AdminRequest::AdminList {});
     let listed: Vec<_> = entries.iter().map(|entry| (entry.comment.as_str(), entry.from.as_str())).collect();
     assert_eq!(listed, [("ada", "settings"), ("bob@example", "cluster")]);
-    let again: Value = cluster.request_json(BOB, &AdminRequest::AdminAdd { key: public_line(BOB, "another comment") });
+    let again: Value =
+        cluster.request_json(BOB, &AdminRequest::AdminAdd { key: public_line(BOB, "another comment"), role: None });
     assert_eq!(again["added"], json!(false));
 
     // Bob removes Ada, although the settings name her.
@@ -120,7 +121,7 @@ fn admins_are_added_listed_and_removed_permanently() {
     assert_eq!(removed["left"], json!(0));
     assert_eq!(cluster.request(BOB, &AdminRequest::AdminList {}).unwrap_err().exit, Exit::Rejected);
     // Root on a control plane can always add an admin.
-    let add = AdminRequest::AdminAdd { key: public_line(ADA, "ada") };
+    let add = AdminRequest::AdminAdd { key: public_line(ADA, "ada"), role: None };
     assert_eq!(cluster.request_as_root(&add).unwrap(), 0);
     assert!(cluster.request(ADA, &AdminRequest::AdminList {}).is_ok());
     let mut settings = cluster.control_plane.this_node.settings.clone();
@@ -150,11 +151,18 @@ fn admin_in_a_state_of_a_newer_kubeboot_changes_nothing_in_the_cluster() {
     let cluster = TestCluster::new();
     let key_line = AdminKeyLine::parse(&public_line(ADA, "ada")).unwrap();
     let (changed_by, resource_version) = (String::new(), None);
-    let admin = AdminObject { key_line, listed: true, changed_by, changed_at: 0, resource_version };
+    let admin = AdminObject {
+        key_line,
+        role: Some(Default::default()),
+        uid: None,
+        changed_by,
+        changed_at: 0,
+        resource_version,
+    };
     let mut object = admin.to_config_map();
     object["data"]["state"] = json!("suspended");
     cluster.config_maps.send_request(&ApiRequest::Create(object)).unwrap();
-    let error = cluster.request(ADA, &AdminRequest::AdminAdd { key: public_line(BOB, "bob") }).unwrap_err();
+    let error = cluster.request(ADA, &AdminRequest::AdminAdd { key: public_line(BOB, "bob"), role: None }).unwrap_err();
     assert!(error.report.reasons[0].contains("written by a newer kubeboot"), "{error:?}");
 }
 
@@ -197,7 +205,7 @@ fn admins_from_settings_are_recorded_once() {
     let accounts = AccountStore::new(cluster.config_maps.clone());
     let line = AdminKeyLine::parse(&public_line(ADA, "another comment")).unwrap();
     assert_eq!(accounts.add_admin_if_unknown(&line, "the settings of one", 4), Ok(false));
-    assert!(accounts.list_admins().unwrap().iter().any(|ada| ada.key_line.key == line.key && !ada.listed));
+    assert!(accounts.list_admins().unwrap().iter().any(|ada| ada.key_line.key == line.key && ada.role.is_none()));
 }
 
 #[test]
@@ -237,7 +245,7 @@ fn user_is_created_bound_and_revoked() {
     assert_eq!(revoked.remaining_bindings, ["clusterrolebinding by-hand"]);
     assert_eq!(revoked.certificate_until, Some(users[0].expires.clone()), "the longest-lived of his certificates");
     let text = revoked.to_text();
-    assert!(text.contains("Kubernetes can't revoke it") && text.contains("dev"), "{text}");
+    assert!(text.contains("the API servers refuse the user's certificates") && text.contains("dev"), "{text}");
     assert_eq!(bindings().len(), 1);
     let users: Vec<UserListEntry> = cluster.request_json(ADA, &AdminRequest::UserList {});
     assert!(users[0].revoked);

@@ -15,7 +15,11 @@ fn waiting_machine_answers_only_its_admins_and_is_not_remembered() {
     let key = Ed25519Key::load(generate_ed25519_key().unwrap().as_bytes()).unwrap();
     let (own, unverified) = (compute_fingerprint(&key.public_key()), compute_unverified_fingerprint());
     let root = SystemRoot::at(cluster.folder.path().join("waiting"));
-    let admin = WaitingAdmin::new(&root, fake_programs(), Box::new(|key| Ok(key == decode_public_key(ADA))));
+    let admin = WaitingAdmin::new(
+        &root,
+        fake_programs(),
+        Box::new(|key| Ok((key == decode_public_key(ADA)).then(Default::default))),
+    );
     let (address, _log) = start_server(Arc::new(WaitingServer::new(key, admin).unwrap()));
     let send = |person: u8, fingerprint: [u8; SECRET_LENGTH], request: &AdminRequest| {
         let host = address.to_string().parse().unwrap();

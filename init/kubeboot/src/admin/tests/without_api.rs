@@ -25,7 +25,13 @@ fn restart_agent_without_api(cluster: &TestCluster) -> ControlPlaneAdmin {
 }
 
 fn handle_request(service: &ControlPlaneAdmin, number: u8, request: &AdminRequest) -> Result<u8, CommandError> {
-    match service.handle_request(&build_caller(number), request, clock::unix_seconds(), &mut Vec::new()) {
+    match crate::admin::server::service::handle_request(
+        service,
+        &build_caller(number),
+        request,
+        clock::unix_seconds(),
+        &mut Vec::new(),
+    ) {
         Ok(code) => Ok(code),
         Err(AbortError::Failed(error)) => Err(error),
         Err(AbortError::OutputClosed) => panic!("the answer was not received"),
@@ -37,9 +43,9 @@ fn cached_admins_can_only_inspect_the_machine_without_api() {
     let cluster = TestCluster::new();
     cluster.add_admin(BOB, "bob");
     let service = restart_agent_without_api(&cluster);
-    assert_eq!(service.is_admin(&decode_public_key(ADA)), Ok(true), "the settings name her");
-    assert_eq!(service.is_admin(&decode_public_key(BOB)), Ok(true), "the cluster had recorded him");
-    assert_eq!(service.is_admin(&decode_public_key(CARL)), Ok(false));
+    assert_eq!(service.find_role(&decode_public_key(ADA)), Ok(Some(AdminRole::Admin)), "the settings name her");
+    assert_eq!(service.find_role(&decode_public_key(BOB)), Ok(Some(AdminRole::Admin)), "the cluster had recorded him");
+    assert_eq!(service.find_role(&decode_public_key(CARL)), Ok(None));
     let logs = AdminRequest::Logs { unit: None, follow: false, lines: 5, filter: Default::default() };
     for request in [build_status_request(), logs, AdminRequest::SupportBundle {}] {
         assert_eq!(handle_request(&service, BOB, &request), Ok(0), "{request}");
@@ -53,9 +59,12 @@ fn cached_admins_can_only_inspect_the_machine_without_api() {
         ephemeral: false,
     };
     let kubeconfig = AdminRequest::Kubeconfig { certificate_request: Base64Bytes(der), ttl: 60 };
-    for request in
-        [create, kubeconfig, AdminRequest::AdminAdd { key: public_line(CARL, "carl") }, AdminRequest::TokenList {}]
-    {
+    for request in [
+        create,
+        kubeconfig,
+        AdminRequest::AdminAdd { key: public_line(CARL, "carl"), role: None },
+        AdminRequest::TokenList {},
+    ] {
         let error = handle_request(&service, ADA, &request).unwrap_err();
         assert!(error.exit == Exit::Failure && error.report.reasons[0].contains("no API server answers"), "{error:?}");
     }
@@ -68,13 +77,13 @@ fn removed_admin_stays_removed_without_api() {
     let remove = |key: String| AdminRequest::AdminRemove { key, allow_last: false };
     let _: Value = cluster.request_json(BOB, &remove(public_line(ADA, "")));
     let service = restart_agent_without_api(&cluster);
-    assert_eq!(service.is_admin(&decode_public_key(ADA)), Ok(false), "although the settings name her");
+    assert_eq!(service.find_role(&decode_public_key(ADA)), Ok(None), "although the settings name her");
     assert_eq!(handle_request(&service, ADA, &build_status_request()).unwrap_err().exit, Exit::Rejected);
-    assert_eq!(service.is_admin(&decode_public_key(BOB)), Ok(true));
+    assert_eq!(service.find_role(&decode_public_key(BOB)), Ok(Some(AdminRole::Admin)));
     // As soon as the API answers, only its records count.
     *cluster.config_maps.is_down.lock().unwrap() = false;
-    let _: Value = cluster.request_json(BOB, &AdminRequest::AdminAdd { key: public_line(ADA, "ada") });
-    assert_eq!(service.is_admin(&decode_public_key(ADA)), Ok(true));
+    let _: Value = cluster.request_json(BOB, &AdminRequest::AdminAdd { key: public_line(ADA, "ada"), role: None });
+    assert_eq!(service.find_role(&decode_public_key(ADA)), Ok(Some(AdminRole::Admin)));
     assert_eq!(read_mode(&cluster.folder.path().join("root/var/lib/kubeboot/listed-admins")), 0o600);
 }
 

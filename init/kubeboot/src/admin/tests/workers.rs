@@ -104,7 +104,7 @@ impl TestWorker {
         AdminClient { host: self.address.to_string().parse().unwrap(), ..self.cluster.admin_client(number) }
     }
 
-    fn request(&self, number: u8, request: &AdminRequest) -> Result<(String, u8), CommandError> {
+    pub(super) fn request(&self, number: u8, request: &AdminRequest) -> Result<(String, u8), CommandError> {
         send_request(&self.admin_client(number), request)
     }
 
@@ -121,7 +121,14 @@ impl TestWorker {
 
 pub(super) fn make_admin_object(number: u8, listed: bool) -> AdminObject {
     let key_line = AdminKeyLine::parse(&public_line(number, "somebody")).unwrap();
-    AdminObject { key_line, listed, changed_by: "ada".into(), changed_at: 1, resource_version: None }
+    AdminObject {
+        key_line,
+        role: listed.then(Default::default),
+        uid: None,
+        changed_by: "ada".into(),
+        changed_at: 1,
+        resource_version: None,
+    }
 }
 
 #[test]
@@ -236,7 +243,7 @@ fn control_plane_requests_are_rejected_for_a_worker() {
         (remove_node, "node remove w-2 --without-drain"),
         (kubeconfig, "kubeconfig"),
         (AdminRequest::AdminList {}, "admin list"),
-        (AdminRequest::AdminAdd { key: public_line(BOB, "bob") }, "admin add 'ssh-ed25519"),
+        (AdminRequest::AdminAdd { key: public_line(BOB, "bob"), role: None }, "admin add 'ssh-ed25519"),
     ];
     for (request, command) in &forbidden {
         let expected = format!("ask a control plane: kubeboot --node 10.0.0.11 {command}");

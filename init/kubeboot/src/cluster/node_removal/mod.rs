@@ -16,6 +16,7 @@ use model::etcd::{Member, QuorumError, check_removal};
 use model::facts::find_rfc1123_problem;
 use model::health::cordon::CordonPurpose;
 use model::kubernetes::addons::removed_nodes;
+use model::kubernetes::authorization::REFUSAL;
 use model::node_removal::{RemovalFacts, RemovalStep};
 use model::token::NodeRole;
 use protocol::admin::AbortError;
@@ -206,8 +207,12 @@ fn await_rejection(servers: &[ApiClient], node: &NodeRecord, limit: Duration) ->
     let uid = profile::derive_node_uid(&node.public_key);
     let check_rejection = |api: &ApiClient| match api.dry_run_post_as_node(NODES_PATH, &object, &node.name, &uid) {
         Ok(_) => Err("an API server would still accept it".to_owned()),
-        // The API server names the policy that denied a request only in its message.
-        Err(ApiError::ErrorResponse { message, .. }) if !message.contains(removed_nodes::NAME) => Err(message),
+        // The API server says only in its message what has denied a request.
+        Err(ApiError::ErrorResponse { message, .. })
+            if !message.contains(removed_nodes::NAME) && !message.contains(REFUSAL) =>
+        {
+            Err(message)
+        }
         Err(_) => Ok(()),
     };
     let check_all = || servers.iter().try_for_each(check_rejection);

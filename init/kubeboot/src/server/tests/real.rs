@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use model::cluster_records::BOOTSTRAP_WINDOW;
 use model::cluster_records::objects::TokenObject;
+use model::kubernetes::authorization;
 use model::plan::{self, ControlPlaneSpec};
 use model::settings::pinned::PinnedSettings;
 use model::{kubernetes, paths};
@@ -72,7 +73,7 @@ pub(crate) fn build_api_server_flags(root: &SystemRoot) -> Vec<String> {
     let pki = |name: &str| root.path(format!("{}/{name}", paths::PKI)).display().to_string();
     let mut flags = build_admission_flags(root);
     flags.extend([
-        "--authorization-mode=Node,RBAC".to_owned(),
+        format!("--authorization-config={}", write_authorization(root, &[]).display()),
         "--endpoint-reconciler-type=none".to_owned(),
         "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
@@ -83,6 +84,16 @@ pub(crate) fn build_api_server_flags(root: &SystemRoot) -> Vec<String> {
         format!("--service-account-signing-key-file={}", pki("sa.key")),
     ]);
     flags
+}
+
+/// Writes the API server's authorization as the agent does, but with paths below `root`. Returns the file.
+pub(crate) fn write_authorization(root: &SystemRoot, revocations: &[authorization::Revocation]) -> PathBuf {
+    let folder = kubernetes::policies::DIRECTORY;
+    for file in authorization::render_files(revocations) {
+        let contents = file.contents.replace(folder, &root.path(folder).display().to_string());
+        files::write_volatile(&root.path(&file.path), contents.as_bytes(), file.mode).unwrap();
+    }
+    root.path(authorization::PATH)
 }
 
 /// Returns kubeboot's own admission flags, and writes the file that they refer to.

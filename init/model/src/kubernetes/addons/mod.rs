@@ -3,6 +3,7 @@
 //! [`ADDONS`] is the table of the add-ons. [`selection`] says which of them a cluster has.
 
 mod addresses;
+pub mod admin_roles;
 pub mod admission;
 mod api_address;
 pub mod certificate_requests;

@@ -31,7 +31,8 @@ pub fn build_objects() -> Vec<Value> {
     // their Service.
     let rule = build_named_rule("discovery.k8s.io", "endpointslices", "kubernetes", READ);
     let metadata = json!({"name": "kubeboot:api-servers", "namespace": "default"});
-    [bindings, flannel, build_bound_role("Role", &metadata, &[rule], &nodes)].concat()
+    let api_servers = build_bound_role("Role", &metadata, &[rule], &nodes);
+    [&bindings[..], &flannel, &api_servers, &super::admin_roles::build_objects()].concat()
 }
 
 pub(crate) fn build_rule(group: &str, resources: &[&str], verbs: &[&str]) -> Value {

@@ -1,4 +1,5 @@
-//! Denies API requests of removed machines until their certificates expire, which takes seven days at most.
+//! Denies the changes of removed machines until their certificates expire, which takes seven days at most. It also holds
+//! on the API servers of older releases, which lack [`crate::kubernetes::authorization`].
 //!
 //! Kubernetes has no certificate revocation list. But a node's certificates contain its node key as a UID, and
 //! each removed node key has a ConfigMap. A ValidatingAdmissionPolicy denies all requests with such a UID, even
@@ -25,16 +26,18 @@ const MAX_UIDS: usize = 500;
 
 /// Returns the sorted UIDs of the machines to deny at `now`, from the ConfigMaps of the removals.
 pub fn collect_denied_uids(removals: &[Value], now: UnixSeconds) -> Vec<String> {
-    let read_removal = |object: &Value| {
-        let removed_at = objects::read_removal_time(object).unwrap_or(now);
-        let uid = format!("{NODE_UID_PREFIX}{}", encode_hex(&objects::read_removed_key(object)?));
-        (removed_at.saturating_add(DENIAL_PERIOD) > now).then_some((removed_at, uid))
-    };
-    let mut denied: Vec<(UnixSeconds, String)> = removals.iter().filter_map(read_removal).collect();
+    let mut denied: Vec<(UnixSeconds, String)> = removals.iter().filter_map(|it| read_removal(it, now)).collect();
     denied.sort_unstable_by(|a, b| b.cmp(a));
     let mut uids: Vec<String> = denied.into_iter().take(MAX_UIDS).map(|(_, uid)| uid).collect();
     uids.sort_unstable();
     uids
+}
+
+/// Returns the time of a removal and the machine's UID, while its certificates may be valid.
+pub fn read_removal(object: &Value, now: UnixSeconds) -> Option<(UnixSeconds, String)> {
+    let removed_at = objects::read_removal_time(object).unwrap_or(now);
+    let uid = format!("{NODE_UID_PREFIX}{}", encode_hex(&objects::read_removed_key(object)?));
+    (removed_at.saturating_add(DENIAL_PERIOD) > now).then_some((removed_at, uid))
 }
 
 /// Returns the ValidatingAdmissionPolicy that denies the machines with these UIDs.

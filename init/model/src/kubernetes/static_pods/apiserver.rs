@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 use crate::hex::encode_hex;
 use crate::kubernetes::containerd::build_proxy_variables;
 use crate::kubernetes::static_pods::{CIPHER_SUITES, Mount, Probes, StaticPod};
-use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, format_endpoint, policies};
+use crate::kubernetes::{API_PORT, AUDIT_LOG_DIR, RenderContext, authorization, format_endpoint, policies};
 use crate::no_proxy::list_node_networks;
 use crate::paths;
 use crate::settings::{join_with_commas, url_has_credentials};
@@ -71,7 +71,7 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
     vec![
         ("advertise-address", context.node.address.to_string()),
         ("allow-privileged", "true".to_owned()),
-        ("authorization-mode", "Node,RBAC".to_owned()),
+        ("authorization-config", authorization::PATH.to_owned()),
         ("client-ca-file", pki("ca.crt")),
         // On every node an external IP captures all traffic to that address, even if it is a node's own
         // (CVE-2020-8554).

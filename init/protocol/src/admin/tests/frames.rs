@@ -42,7 +42,7 @@ fn sample_requests() -> Vec<AdminRequest> {
         },
         AdminRequest::TokenList {},
         AdminRequest::TokenRevoke { id: "3f9a1c0b7e".into() },
-        AdminRequest::AdminAdd { key: crate::admin::sample::public_line(1, "ada") },
+        AdminRequest::AdminAdd { key: crate::admin::sample::public_line(1, "ada"), role: None },
         AdminRequest::AdminRemove {
             key: "SHA256:5C+RSPN3nlxuQnSYrL963odKVePs0jLcRwhfsuwNN18".into(),
             allow_last: true,
@@ -107,7 +107,7 @@ fn requests_out_of_bounds_are_rejected_with_a_fix() {
         logs("-f", 1),
         logs("kubelet", 1_000_001),
         AdminRequest::TokenRevoke { id: "3F9A1C0B7E".into() },
-        AdminRequest::AdminAdd { key: "ssh-rsa AAAA bob".into() },
+        AdminRequest::AdminAdd { key: "ssh-rsa AAAA bob".into(), role: None },
         AdminRequest::AdminRemove { key: "x".repeat(2049), allow_last: false },
         AdminRequest::UserRevoke { name: "../bob".into() },
         remove("../w-7", None),

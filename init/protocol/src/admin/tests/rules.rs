@@ -104,7 +104,14 @@ fn known_clusters_file_reads_back_and_grows() {
 
 fn admin_object(number: u8, listed: bool) -> AdminObject {
     let key_line = AdminKeyLine::parse(&public_line(number, "ada")).unwrap();
-    AdminObject { key_line, listed, changed_by: "one".into(), changed_at: NOW, resource_version: Some("7".into()) }
+    AdminObject {
+        key_line,
+        role: listed.then(Default::default),
+        uid: None,
+        changed_by: "one".into(),
+        changed_at: NOW,
+        resource_version: Some("7".into()),
+    }
 }
 
 fn sample_user() -> UserSpec {
@@ -121,7 +128,7 @@ fn sample_user() -> UserSpec {
 
 #[test]
 fn config_maps_read_back_and_damage_is_reported() {
-    let user = UserObject::new(&sample_user(), "one", NOW, None);
+    let user = UserObject::new(&sample_user(), "one", NOW, None, "uid");
     let texts = [admin_object(1, true).to_config_map(), user.to_config_map(), sample_user().role_binding()]
         .map(|object| yaml::to_string(&object));
     insta::assert_snapshot!(texts.join("---\n"));
@@ -161,11 +168,11 @@ fn removed_admin_stays_removed_despite_settings() {
 
 #[test]
 fn user_expires_with_the_last_certificate() {
-    let first = UserObject::new(&UserSpec { ttl: 30 * DAY, ..sample_user() }, "one", NOW, None);
+    let first = UserObject::new(&UserSpec { ttl: 30 * DAY, ..sample_user() }, "one", NOW, None, "uid");
     let other = UserSpec { groups: vec!["ops".into()], ..sample_user() };
-    let second = UserObject::new(&other, "one", NOW + DAY, Some(&first));
+    let second = UserObject::new(&other, "one", NOW + DAY, Some(&first), "uid");
     assert_eq!((second.expires, second.groups.clone()), (NOW + 30 * DAY, vec!["ops".to_owned(), "dev".to_owned()]));
-    let later = UserObject::new(&other, "one", NOW + 31 * DAY, Some(&second));
+    let later = UserObject::new(&other, "one", NOW + 31 * DAY, Some(&second), "uid");
     assert_eq!((later.expires, later.groups), (NOW + 32 * DAY, vec!["ops".to_owned()]));
     let revoked = UserObject { revoked: true, ..second };
     assert_eq!(list_users(std::slice::from_ref(&revoked), NOW).len(), 1);

@@ -1,0 +1,65 @@
+//! Finds the certificates to refuse, from the cluster's records of admins, users and removed nodes.
+
+use model::certificates::{AdminRole, DAY, UnixSeconds};
+use model::cluster_records::objects::{ConfigMapData, KIND_LABEL, REMOVAL_KIND};
+use model::kubernetes::addons::removed_nodes;
+use model::kubernetes::authorization::{Revocation, RevokedCertificates};
+use model::newer_data::ReadError;
+use serde_json::Value;
+
+use crate::admin::objects::{ADMIN_KIND, AdminObject, UserObject};
+use crate::admin::user::{USER_KIND, is_name_of_component};
+
+/// The kinds of the records that [`list_revocations`] reads.
+pub const RECORD_KINDS: [&str; 3] = [ADMIN_KIND, USER_KIND, REMOVAL_KIND];
+
+/// Returns the revocations in order. Damaged records are left out, as they are in the lists of admins and users.
+///
+/// # Errors
+/// A newer kubeboot has written a record, which may revoke certificates too.
+pub fn list_revocations(records: &[Value], now: UnixSeconds) -> Result<Vec<Revocation>, ReadError> {
+    let mut revocations = Vec::new();
+    for record in records {
+        let revocation = match record["metadata"]["labels"][KIND_LABEL].as_str() {
+            Some(ADMIN_KIND) => AdminObject::from_config_map(record).map(revoke_admin),
+            Some(USER_KIND) => UserObject::from_config_map(record).map(|user| revoke_user(user, now)),
+            _ => Ok(revoke_node(record, now)),
+        };
+        match revocation {
+            Ok(revocation) => revocations.extend(revocation),
+            Err(ReadError::Damaged(_)) => {}
+            Err(newer) => return Err(newer),
+        }
+    }
+    revocations.sort();
+    Ok(revocations)
+}
+
+fn revoke_admin(admin: AdminObject) -> Option<Revocation> {
+    let fingerprint = admin.key_line.fingerprint();
+    let names = AdminRole::ALL.map(|role| role.format_user_name(&fingerprint)).into();
+    (admin.role.is_none() || admin.uid.is_some()).then(|| Revocation {
+        holder: format!("the admin {fingerprint}"),
+        since: admin.changed_at,
+        certificates: RevokedCertificates::Names { names, valid_uid: admin.uid.filter(|_| admin.role.is_some()) },
+    })
+}
+
+fn revoke_user(user: UserObject, now: UnixSeconds) -> Option<Revocation> {
+    // The day is for clocks that differ.
+    let is_due = (user.revoked || user.uid.is_some()) && now < user.expires.saturating_add(DAY);
+    (is_due && !is_name_of_component(&user.name)).then(|| Revocation {
+        holder: format!("the user {}", user.name),
+        since: user.changed_at,
+        certificates: RevokedCertificates::Names {
+            names: vec![user.name],
+            valid_uid: user.uid.filter(|_| !user.revoked),
+        },
+    })
+}
+
+fn revoke_node(removal: &Value, now: UnixSeconds) -> Option<Revocation> {
+    let (since, uid) = removed_nodes::read_removal(removal, now)?;
+    let holder = format!("the node {}", ConfigMapData::new(removal).text("name").unwrap_or_default());
+    Some(Revocation { holder, since, certificates: RevokedCertificates::Uid(uid) })
+}
