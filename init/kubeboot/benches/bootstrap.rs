@@ -95,6 +95,7 @@ fn bootstrap_cluster(root: &SystemRoot) {
         provider_id: None,
         emulated_version: None,
         revocations: Vec::new(),
+        has_signing_ca: false,
         startup_file_digests: BTreeMap::from_iter(digest_startup_files(root)),
     };
     write_rendered_files(root, &context, &kubernetes::render_boot_files(&context)).expect("the files of a boot");

@@ -1,8 +1,11 @@
 //! Renews certificates and other files of a running node, and restarts static pods that read them only at startup.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it reads certificates")]
 
+use std::net::IpAddr;
+
 use model::certificates::expiry::CertificateStatus;
 use model::certificates::{LeafCertificate, UnixSeconds};
+use model::key_ring::KeyRing;
 use model::kubernetes::{RenderContext, kubelet, static_pods};
 use model::paths;
 use model::plan::joined_node_spec::{RenewalScope, plan_grant_refresh, plan_joined_node, split_at_enrolment};
@@ -123,6 +126,21 @@ pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<
     joined_node_files::execute_steps(root, &steps, Some(&enrolment), |_, _| {}).map_err(HostError::from)
 }
 
+/// Has a control plane renew all certificates of this worker, and bring the authorities and identities of its stage.
+pub fn refresh_worker_keys(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
+    let _lock = node_files::lock_node_files(root)?;
+    let (leaves, reason) = (LeafCertificate::OF_EVERY_NODE.into(), "the cluster replaces keys".to_owned());
+    let enrolment = request_new_grant(root, this_node, list_known_servers(root, &this_node.settings.join))?;
+    let steps = [PlanStep::RenewEnrolment { leaves, reason }, PlanStep::Flush];
+    Ok(joined_node_files::execute_steps(root, &steps, Some(&enrolment), |_, _| {})?)
+}
+
+/// Asks another control plane for its key ring, if it has one.
+pub fn fetch_key_ring(root: &SystemRoot, this_node: &ThisNode, server: IpAddr) -> Result<Option<KeyRing>, HostError> {
+    let granted = request_new_grant(root, this_node, vec![ServerAddress::from_ip(server)])?;
+    granted.enrolled.grant.key_ring.map(|bytes| KeyRing::parse(&bytes)).transpose().map_err(HostError::unexpected)
+}
+
 /// Asks the control planes whether this machine is a node of the cluster, and for the addresses of the API servers.
 /// Writes nothing.
 pub fn check_membership(root: &SystemRoot, this_node: &ThisNode) -> MembershipReply {
@@ -237,6 +255,7 @@ pub fn build_render_context<'a>(root: &SystemRoot, this_node: &'a ThisNode) -> R
         emulated_version: this_node.release.emulated_version,
         startup_file_digests: node_files::digest_startup_files(root),
         revocations: crate::node::revocations::read_revocations(root),
+        has_signing_ca: files::exists(&root.path(paths::SIGNING_CA)),
     }
 }
 

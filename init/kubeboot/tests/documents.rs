@@ -1,6 +1,8 @@
 //! Checks that the documents and the code agree.
 #![allow(clippy::disallowed_methods, reason = "a test that reads the documents")]
 
+#[path = "documents/cis.rs"]
+mod cis;
 #[path = "documents/commands.rs"]
 mod commands;
 

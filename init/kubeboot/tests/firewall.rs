@@ -101,6 +101,7 @@ fn render_all_rules(settings: &Settings) -> String {
     let policy = RenderContext {
         emulated_version: None,
         revocations: Vec::new(),
+        has_signing_ca: false,
         settings,
         node: &node,
         cluster_id: "00112233445566778899aabbccddeeff",

@@ -47,6 +47,7 @@ declare_targets!(
     gpt,
     images,
     installer,
+    key_ring,
     logs,
     mesh,
     registry,

@@ -13,8 +13,10 @@ use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::report::NodeReport;
 use model::cluster_upgrade::settings::record::RevisionRecord;
 use model::etcd::Membership;
+use model::key_ring::{KeyRing, WorkerKeys};
 use model::kubernetes::addons::file_record::{self, FileRecord};
 use model::kubernetes::addons::inventory;
+use model::kubernetes::authorization::Revocation;
 use model::records::{ApiEndpoints, ClusterRecord, NodeIdentity};
 use model::settings::pinned::PinnedSettings;
 use model::slots::Slots;
@@ -27,7 +29,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 /// The files below `/var/lib/kubeboot` that need no sample, and why.
-const WITHOUT_SAMPLE: [(&str, &[&str]); 5] = [
+const WITHOUT_SAMPLE: [(&str, &[&str]); 7] = [
     (
         "a format that others define",
         &[
@@ -61,9 +63,18 @@ const WITHOUT_SAMPLE: [(&str, &[&str]); 5] = [
     ("a public format with tests of its own", &["seed", "releases"]),
     ("the format of endpoints.json", &["etcd-left-out.json", "etcd-former-members.json"]),
     ("a copy", &["slots-copy.json"]),
+    ("lines for people", &["admin-history"]),
+    ("the lines of listed-admins, each after a role", &["admin-roles"]),
 ];
 /// Objects whose keys are data, not fields.
-const MAPS: [&str; 13] = [
+const MAPS: [&str; 20] = [
+    "old",
+    "new",
+    "replaced-at",
+    "chains",
+    "node-keys",
+    "key-leases",
+    "certificates",
     "claims.json",
     "components",
     "leases",
@@ -96,6 +107,9 @@ fn rewrite(name: &str, sample: &Value) -> Value {
         "endpoints.json" => parse(ApiEndpoints::parse(&bytes).unwrap().to_json()),
         "etcd.json" => parse(Membership::parse(&bytes).unwrap().to_json()),
         "bootstrap-tokens.json" => parse(BootstrapTokens::deserialize(sample).unwrap().to_json()),
+        "key-ring.json" => serde_json::from_slice(&KeyRing::parse(&bytes).unwrap().to_json()).unwrap(),
+        "worker-keys.json" => json!(WorkerKeys::parse(&bytes, "ea8ace02488cd9c473da72fc98a2a168").unwrap()),
+        "revocations.json" => json!(Vec::<Revocation>::deserialize(sample).unwrap()),
         "slots.json" => json!(Slots::deserialize(sample).unwrap()),
         "upgrade" => json!(UpgradeState::deserialize(sample).unwrap()),
         "node-report" => json!(NodeReport::deserialize(sample).unwrap()),

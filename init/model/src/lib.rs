@@ -24,6 +24,7 @@ pub mod fencing;
 pub mod health;
 pub mod hex;
 pub mod install;
+pub mod key_ring;
 pub mod kubernetes;
 pub mod lenient;
 pub mod local_cluster;

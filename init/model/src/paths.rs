@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// State that survives a power-off, mode 0700.
 pub const STATE: &str = "/var/lib/kubeboot";
 /// The cluster's identity, JSON: its id, its public keys and the bootstrap key's signature. Written before etcd
-/// starts, and never again.
+/// starts, and again only when the identity is replaced.
 pub const CLUSTER_RECORD: &str = "/var/lib/kubeboot/cluster.json";
 /// The cluster's identity key (Ed25519, PKCS#8 PEM), mode 0600.
 pub const IDENTITY_KEY: &str = "/var/lib/kubeboot/identity.key";
@@ -86,6 +86,14 @@ pub const ADMIN_ROLES: &str = "/var/lib/kubeboot/admin-roles";
 pub const ADMIN_HISTORY: &str = "/var/lib/kubeboot/admin-history";
 /// The revoked certificates as a control plane last saw them, so that its API server starts with them. JSON.
 pub const REVOCATIONS: &str = "/var/lib/kubeboot/revocations.json";
+/// A control plane's keys of the latest replacement, JSON, mode 0600. It exists once a replacement has begun.
+pub const KEY_RING: &str = "/etc/kubernetes/key-ring.json";
+/// What a worker knows of the latest replacement, JSON.
+pub const WORKER_KEYS: &str = "/var/lib/kubeboot/worker-keys.json";
+/// The stage of a replacement with which the node's programs run. JSON.
+pub const APPLIED_KEYS: &str = "/run/kubeboot/applied-keys.json";
+/// The certificate of the cluster's authority alone, while [`CLUSTER_CA`] has two. The controller-manager signs with it.
+pub const SIGNING_CA: &str = "/etc/kubernetes/pki/ca-signing.crt";
 /// The cluster's signed statement about this worker, which admins check: its node key, its role, and when the
 /// statement ends. It is not secret. Format: [`crate::cluster_records::statement`].
 pub const WORKER_STATEMENT: &str = "/var/lib/kubeboot/statement";

@@ -19,7 +19,7 @@ use crate::api_client::watch::WatchTarget;
 use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::etcd;
 use crate::machine::disk::measure_disk_space;
-use crate::node::{ThisNode, revision};
+use crate::node::{ThisNode, key_ring, revision};
 use crate::release::releases::list_stored_files;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -27,17 +27,20 @@ use crate::sys::{clock, files, supervise, wait};
 use crate::upgrade::cluster::leases::LeaseController;
 use crate::upgrade::cluster::steps::StepHindrance;
 use crate::upgrade::cluster::{distribution, keys, rollout, steps, store};
+use crate::upgrade::replacement::steps as replacement;
 use crate::upgrade::settings::{cluster, requests};
 use crate::upgrade::supervisor_channel::read_release_status;
 use model::api_objects::CONTROL_PLANE_LABEL;
 use model::cluster_records::objects::KIND_LABEL;
 use model::cluster_upgrade::holder::judge_step;
 use model::cluster_upgrade::object::UpgradeObject;
-use model::cluster_upgrade::order::NodeStep;
+use model::cluster_upgrade::order::{NodeStep, RolloutKind};
+use model::cluster_upgrade::replacement::{KeyRollout, KeysReport};
 use model::cluster_upgrade::report::{NodeReport, StepProgress};
 use model::cluster_upgrade::settings::access;
 use model::cluster_upgrade::{UpgradeLease, UpgradeState, object};
-use model::console_text::limit_text;
+use model::console_text::{LastMessage, limit_text};
+use model::key_ring::{KeyPosition, KeyStage};
 use model::paths;
 use model::release::manifest::Digest;
 use model::upgrade::scheduled_pod;
@@ -102,6 +105,9 @@ struct Memory {
     channel_check: (BTreeMap<String, String>, Duration),
     /// A lease whose step has not begun, why, and since when errors are the cause.
     hindrance: Option<(u64, StepProgress, Duration)>,
+    /// The stage of the node's keys and the cluster's replacement for which all that follows was last done.
+    settled_keys: Option<(KeyPosition, Option<KeyRollout>)>,
+    last_key_problem: LastMessage,
 }
 
 /// The pause after a round has two parts, of which a change of the object ends only the second.
@@ -151,12 +157,14 @@ impl Participant {
         adopted.and(followed).and(kept)?;
         // Listing thousands of nodes takes seconds, and must remain a small part of an API server's work.
         let cost = clock::monotonic() - start;
-        let until_change =
-            match object.state.find_running_rollout().is_some() || object.state.is_settings_rollout_running() {
-                _ if is_busy => BUSY_INTERVAL,
-                true if controls => (cost * 10).clamp(BUSY_INTERVAL * 6, IDLE_INTERVAL * 2),
-                _ => (cost * 100).clamp(IDLE_INTERVAL, RESYNC_INTERVAL),
-            };
+        let until_change = match object.state.find_running_rollout().is_some()
+            || object.state.is_settings_rollout_running()
+            || object.state.is_replacement_running()
+        {
+            _ if is_busy => BUSY_INTERVAL,
+            true if controls => (cost * 10).clamp(BUSY_INTERVAL * 6, IDLE_INTERVAL * 2),
+            _ => (cost * 100).clamp(IDLE_INTERVAL, RESYNC_INTERVAL),
+        };
         if controls && object.metadata.is_some() && object.state.find_running_rollout().is_none() {
             self.check_channel_if_due(&api, &object)?;
         }
@@ -200,6 +208,9 @@ impl Participant {
             info!("trials can't have a pod scheduled: {error}");
         }
         let marker = self.root.path(paths::RESTORE_MARKER);
+        if self.this_node.is_control_plane() {
+            self.restore_replacement(api, files::exists(&marker))?;
+        }
         if files::exists(&marker) {
             let Ok(()) = store::update_object(api, |object, _| {
                 object.forget_restored_rollout(clock::unix_seconds());
@@ -212,10 +223,43 @@ impl Participant {
             }
             files::remove_file(&marker).context(paths::RESTORE_MARKER)?;
         }
-        (self.memory.object, self.memory.published) = (None, None);
+        (self.memory.object, self.memory.published, self.memory.settled_keys) = (None, None, None);
         (self.memory.knows_settings, self.memory.access) = (false, Vec::new());
         self.memory.next_resync = clock::monotonic() + RESYNC_INTERVAL;
         Ok(())
+    }
+
+    /// Puts this machine's replacement of keys into the cluster's state, if that was restored or has lost it.
+    fn restore_replacement(&self, api: &ApiClient, was_restored: bool) -> Result<(), HostError> {
+        let ring = key_ring::read_ring(&self.root)?;
+        let is_open = ring.is_open() && ring.stage != KeyStage::Old;
+        let open = ring.replacement.filter(|_| is_open).map(|replacement| (replacement, ring.stage));
+        if open.is_none() && !was_restored {
+            return Ok(());
+        }
+        let Ok(()) = store::update_object_with(
+            api,
+            |_| Ok(Vec::new()),
+            |object, _| {
+                if was_restored || object.state.keys.is_none() {
+                    object.adopt_replacement(open.clone(), clock::unix_seconds());
+                }
+                Ok::<_, Infallible>(())
+            },
+        )?;
+        Ok(())
+    }
+
+    /// Does what follows from the stage with which the node runs, and returns that stage.
+    fn settle_keys(&mut self, state: &UpgradeState) -> (KeyPosition, Result<(), HostError>) {
+        let current = (key_ring::read_applied_position(&self.root), state.keys.clone());
+        let position = current.0;
+        if self.memory.settled_keys.as_ref() == Some(&current) {
+            return (position, Ok(()));
+        }
+        let settled = replacement::settle_stage(&self.root, &self.this_node, &self.api.api(), state, position);
+        self.memory.settled_keys = settled.is_ok().then_some(current);
+        (position, settled)
     }
 
     /// Reports this node's state, and begins the step of its lease. Returns whether the machine is busy.
@@ -223,8 +267,30 @@ impl Participant {
         // A change removes its request last, so the settings that are read afterwards are its result.
         let is_changing = revision::read_request(&self.root).is_some();
         let lease = state.leases.get(&self.this_node.node.name);
-        let settings = state.settings.as_ref().zip(lease.filter(|lease| lease.step == NodeStep::Configure));
-        let settings_progress = settings.map(|(_, lease)| requests::judge_step(&self.root, lease)).transpose()?;
+        let mut change_progress = match lease.map(|lease| (lease, lease.step.kind())) {
+            Some((lease, RolloutKind::Settings)) if state.settings.is_some() => {
+                Some(requests::judge_step(&self.root, lease)?)
+            }
+            Some((lease, RolloutKind::Keys)) if state.keys.is_some() => {
+                Some(replacement::judge_step(&self.root, lease)?)
+            }
+            _ => None,
+        };
+        // A trial may still go back to the keys that would be forgotten.
+        let is_changing = is_changing || matches!(change_progress, Some(Some(StepProgress::Working(_))));
+        let (position, settled) = match is_changing {
+            true => (key_ring::read_applied_position(&self.root), Ok(())),
+            false => self.settle_keys(state),
+        };
+        if let Err(error) = &settled {
+            let problem = limit_text(&error.to_string());
+            if self.memory.last_key_problem.update(&problem) {
+                info!("the keys are not settled: {problem}");
+            }
+            if change_progress == Some(Some(StepProgress::Done)) && state.has_lease(RolloutKind::Keys) {
+                change_progress = Some(Some(StepProgress::Working(problem)));
+            }
+        }
         self.this_node.reload_settings(&self.root);
         let (root, status) = (&self.root, read_release_status(&self.root)?);
         let spare_bytes = measure_disk_space(root)?.spare();
@@ -232,9 +298,10 @@ impl Participant {
             NodeReport::new(&status, self.this_node.is_control_plane(), spare_bytes, list_stored_files(root))
                 .map_err(HostError::unexpected)?;
         report.settings = requests::build_report(root, &self.this_node);
+        report.keys = Some(KeysReport { position, is_settled: settled.is_ok() });
         report.is_settled &= !is_changing;
         let release_progress = || Some(judge_step(state.rollout.as_ref()?, lease?, &status));
-        let Some((lease, progress)) = lease.zip(settings_progress.or_else(release_progress)) else {
+        let Some((lease, progress)) = lease.zip(change_progress.or_else(release_progress)) else {
             let is_busy = !report.is_settled;
             return self.publish_report(api, report).map(|()| is_busy);
         };
@@ -254,7 +321,7 @@ impl Participant {
         Ok(is_working)
     }
 
-    /// The settings may be what keeps this control plane's own API server down. So it takes a revision through another.
+    /// Its settings or keys may be what keeps this control plane's own API server down. So it takes others through another.
     fn follow_lease_elsewhere(&mut self) {
         if !self.this_node.is_control_plane() {
             return;
@@ -263,10 +330,14 @@ impl Participant {
         let others = etcd::read_api_servers(root).into_iter().filter(|server| server.ip() != this_node.node.address);
         let mut clients = others.filter_map(|server| this_node.api_client_at(root, server).ok());
         if let Some((object, api)) = clients.find_map(|api| Some((store::read_object(&api).ok()?, api)))
-            && object.state.leases.get(&this_node.node.name).is_some_and(|lease| lease.step == NodeStep::Configure)
+            && object
+                .state
+                .leases
+                .get(&this_node.node.name)
+                .is_some_and(|lease| lease.step.kind() != RolloutKind::Release)
             && let Err(error) = self.follow_lease(&api, &object.state)
         {
-            info!("the lease for the settings is not followed: {error}");
+            info!("the lease is not followed: {error}");
         }
     }
 
@@ -292,7 +363,12 @@ impl Participant {
     }
 
     fn begin_step(&mut self, api: &ApiClient, state: &UpgradeState, lease: &UpgradeLease, since: Duration) {
+        let keys = state.keys.as_ref().filter(|_| lease.step.kind() == RolloutKind::Keys);
         let begun = match (&state.settings, &state.rollout) {
+            _ if keys.is_some() => keys
+                .iter()
+                .try_for_each(|keys| replacement::begin_step(&self.root, api, keys, lease))
+                .map_err(StepHindrance::Error),
             (Some(settings), _) if lease.step == NodeStep::Configure => {
                 requests::begin_step(&self.root, &self.this_node, api, (settings, lease)).map_err(StepHindrance::Error)
             }

@@ -23,6 +23,7 @@ use crate::etcd::MembershipReply;
 use crate::machine::event_log::EventWriter;
 use crate::mesh::controller::MeshController;
 use crate::node::ThisNode;
+use crate::server::control_plane::load_other_identities;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, systemd, wait};
@@ -46,7 +47,8 @@ impl Agent<'_> {
     /// Starts discovery in the background. A cluster works even if it can't be found on the local network.
     pub(super) fn start_discovery(&mut self) {
         if self.this_node.is_control_plane() {
-            match service::start_service(&self.this_node) {
+            let others = load_other_identities(self.root).into_iter().map(|(record, ..)| record);
+            match service::start_service(&self.this_node, &Vec::from_iter(others)) {
                 Ok(warning) => self.discovery_warning = warning,
                 Err(error) => warn!("this control plane can't be found on the local network: {error}"),
             }

@@ -367,6 +367,7 @@ impl BootContext {
             emulated_version: release.and_then(|release| release.emulated_version),
             startup_file_digests: node_files::digest_startup_files(root),
             revocations: crate::node::revocations::read_revocations(root),
+            has_signing_ca: files::exists(&root.path(paths::SIGNING_CA)),
         })
     }
 }

@@ -25,7 +25,7 @@ use crate::cluster::health_checks::HealthObserver;
 use crate::enrolment::store::EnrolmentStore;
 use crate::machine::console::Console;
 use crate::machine::event_log::EventWriter;
-use crate::node::{ThisNode, never_ready};
+use crate::node::{ThisNode, key_ring, never_ready};
 use crate::release::releases;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -71,7 +71,7 @@ pub fn run() -> Exit {
 /// Returns when every health check passes. There is no deadline: a machine that can't reach its cluster keeps waiting
 /// and says for what.
 fn wait_until_healthy(root: &SystemRoot, events: &mut EventWriter) -> Result<(), HostError> {
-    let this_node = ThisNode::load(root)?;
+    let (mut keys, mut this_node) = (key_ring::read_applied_position(root), ThisNode::load(root)?);
     let mut observer = HealthObserver::new(root, &this_node)?;
     let mut console = Console::open(root);
     let start = clock::monotonic();
@@ -79,6 +79,11 @@ fn wait_until_healthy(root: &SystemRoot, events: &mut EventWriter) -> Result<(),
     let (mut last_reminder, mut program_errors) = (start, ProgramErrors::default());
     loop {
         let check_start = clock::monotonic();
+        // A worker that was off during a replacement gets the new keys only after this command has started.
+        if std::mem::replace(&mut keys, key_ring::read_applied_position(root)) != keys {
+            this_node = ThisNode::load(root)?;
+            observer = HealthObserver::new(root, &this_node)?;
+        }
         observer.observe_pending();
         let results = health::evaluate_checks(observer.expected(), observer.observed());
         let changes = report_changes(&results, &mut previous, events);

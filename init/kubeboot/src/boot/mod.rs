@@ -44,7 +44,7 @@ pub use reporter::{BootReporter, build_state_error};
 use crate::etcd::{self, snapshots};
 use crate::machine::event_log::EventWriter;
 use crate::machine::{cni, mounts, os, sysctls, volume_disk};
-use crate::node::{never_ready, node_files};
+use crate::node::{key_ring, never_ready, node_files};
 use crate::sources::late_volumes;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -129,6 +129,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     }
     prepare_disks(root, settings).iter().for_each(|problem| reporter.note(problem));
     let lock = node_files::lock_node_files(root).map_err(build_setup_error)?;
+    key_ring::prepare_keys(root).map_err(build_setup_error)?;
     if context.knows_cluster_settings() {
         // containerd and the local image need no certificate, so they start while certificates are created.
         let render_context = context.render_context(root, "").map_err(build_setup_error)?;
@@ -151,6 +152,10 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
     if let Err(error) = etcd::make_renames_durable(root) {
         let folder = paths::ETCD_DATA;
         reporter.note(&format!("can't set the attribute D of {folder}: {error}. A power cut may damage etcd's data"));
+    }
+    // A boot that is repeated finds programs that run already.
+    if !files::exists(&root.path(paths::APPLIED_KEYS)) {
+        key_ring::mark_applied(root, key_ring::read_position(root)).map_err(build_setup_error)?;
     }
     render_kubernetes_files(root, reporter, &context)?;
     prepare_for_pods(root, context.settings()).iter().for_each(|problem| reporter.note(problem));
@@ -285,6 +290,7 @@ fn set_up_control_plane(
         None => execute_control_plane_steps(root, reporter, &member.control_plane_spec(), steps, None)?,
         Some(_) => {
             joining::execute_join_plan(root, reporter, member, steps)?;
+            key_ring::install_keys(root).map_err(build_setup_error)?;
             let spec = member.control_plane_spec();
             let observed = node_files::observe_node_files(root, &spec);
             let remaining_steps = plan::plan_control_plane(&spec, &observed, clock::unix_seconds())

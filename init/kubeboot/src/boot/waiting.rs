@@ -12,7 +12,7 @@ use model::settings::Settings;
 use model::sources::correction::validate_corrected;
 use model::sources::parse_sources;
 use model::token::compute_fingerprint;
-use protocol::admin::key_line::collect_settings_keys;
+use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
 use protocol::admin::known_clusters::format_fingerprint;
 use tracing::error;
 
@@ -116,7 +116,10 @@ fn list_admins(root: &SystemRoot) -> Vec<String> {
 fn find_role(root: &SystemRoot, key: &[u8]) -> Result<Option<AdminRole>, HostError> {
     if let Some(worker) = ThisNode::load(root).ok().filter(|node| !node.is_control_plane()) {
         let answer = build_admin_lookup(root, &worker, None).and_then(|lookup| lookup(key));
-        if answer.is_ok() || !never_ready::is_never_ready(root) {
+        // Once the list has expired, a key that was named after the first boot is the only way in.
+        let has_key = |line: &String| AdminKeyLine::parse(line).is_ok_and(|line| line.key == key);
+        let is_pinned = collect_settings_keys(&worker.pinned.settings).iter().any(has_key);
+        if answer.is_ok() || (is_pinned && !never_ready::is_never_ready(root)) {
             return answer;
         }
     }

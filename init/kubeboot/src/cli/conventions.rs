@@ -15,7 +15,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
         "One node",
         &["node", "logs", "inspect", "support-bundle", "preflight", "plan", "timeline", "recovery-key", "reset"],
     ),
-    ("Access", &["token", "admin", "user"]),
+    ("Access", &["token", "admin", "keys", "user"]),
     ("Without a cluster", &["check", "init", "join", "version", "completion", "man"]),
 ];
 

@@ -9,7 +9,7 @@ use model::etcd::quorum::EtcdReport;
 use model::etcd::snapshots::Snapshot;
 use model::exit::{CommandError, Exit};
 use model::preflight::format_size;
-use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::maintenance::{MaintenanceRequest, UNDO_REVOCATIONS_FLAG};
 use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
@@ -81,6 +81,9 @@ enum EtcdCommand {
         /// Restore although this is the only member, and it is healthy
         #[arg(long)]
         discard_newer_data: bool,
+        /// Don't ask before undoing the revocations since the snapshot
+        #[arg(long)]
+        undo_revocations: bool,
     },
 }
 
@@ -104,18 +107,41 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         EtcdCommand::Delete { snapshot } => {
             target.call(MaintenanceRequest::EtcdDelete { snapshot: snapshot.clone() }).and_then(print_snapshots)
         }
-        EtcdCommand::Restore { snapshot, discard_newer_data } => target
-            .call(MaintenanceRequest::EtcdRestore {
-                snapshot: snapshot.clone(),
-                discard_newer_data: *discard_newer_data,
-            })
-            .and_then(|answer: Value| {
+        EtcdCommand::Restore { snapshot, discard_newer_data, undo_revocations } => {
+            request_restore(snapshot, *discard_newer_data, *undo_revocations, target).and_then(|answer: Value| {
                 let release = answer["release"].as_str().map(|version| format!("The machine returns to {version}.\n"));
                 let text = release.unwrap_or_default() + AFTER_RESTORE + &describe_rejoins(&answer);
                 print_result(args.output, &answer, &text)
-            }),
+            })
+        }
     };
     output::finish_command("etcd", args.output, result.map(|()| Exit::Success))
+}
+
+/// Asks the user if the node refuses because of what the restore would undo.
+fn request_restore(
+    snapshot: &str,
+    discard_newer_data: bool,
+    is_confirmed: bool,
+    target: &Target,
+) -> Result<Value, CommandError> {
+    let restore = |undo_revocations| {
+        target.call(MaintenanceRequest::EtcdRestore {
+            snapshot: snapshot.to_owned(),
+            discard_newer_data,
+            undo_revocations,
+        })
+    };
+    restore(false).or_else(|error| {
+        let is_question = error.report.fix.iter().any(|fix| fix.contains(UNDO_REVOCATIONS_FLAG));
+        let question =
+            sanitize_lines(&format!("If {snapshot} is restored:\n  - {}\n", error.report.reasons.join("\n  - ")));
+        let ask = || io::stdin().is_terminal() && output::ask_for_word(&question, "restore").unwrap_or(false);
+        if is_question && is_confirmed {
+            eprint!("{question}");
+        }
+        if is_question && (is_confirmed || ask()) { restore(true) } else { Err(error) }
+    })
 }
 
 fn list_members(output: OutputFormat, target: &Target) -> Result<Exit, CommandError> {

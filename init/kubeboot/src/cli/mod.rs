@@ -20,6 +20,7 @@ mod inspect;
 mod inspection;
 mod issued_kubeconfig;
 mod join;
+mod keys;
 mod kubeconfig;
 mod logs;
 mod man;
@@ -180,6 +181,8 @@ enum RemoteCommand {
     Release(release::Args),
     /// Take, list and restore snapshots of etcd
     Etcd(etcd::Args),
+    /// Show and replace the cluster's keys
+    Keys(keys::Args),
     /// Save what a new machine needs to bring the cluster back, encrypted for the admins
     Backup(backup::Args),
     /// List, drain, reboot, shut down, fence or remove nodes
@@ -396,6 +399,7 @@ fn run_remote_command(command: RemoteCommand, target: &target::Target) -> Exit {
         RemoteCommand::Volume(args) => volume::run(&args, target),
         RemoteCommand::Release(args) => release::run(&args, target),
         RemoteCommand::Etcd(args) => etcd::run(&args, one_machine),
+        RemoteCommand::Keys(args) => keys::run(&args, target),
         RemoteCommand::Backup(args) => backup::run(&args, target),
         RemoteCommand::Node(args) => node::run(&args, target),
         RemoteCommand::Token(args) => token::run(&args, target),

@@ -37,6 +37,8 @@ pub(super) enum Trust {
     KnownClusters { fingerprint: Option<[u8; SECRET_LENGTH]>, cluster_id: Option<String> },
     /// By the context.
     Context,
+    /// By this alone, whatever the user's files say.
+    Exactly(ExpectedCluster),
 }
 
 /// One machine, and all that is needed to connect to it.
@@ -71,12 +73,14 @@ impl Route {
             (Trust::Context, Some(expected)) => client.connect_expecting(&expected).map_err(|mut error| {
                 let name = self.context.as_ref().map_or("", |context| &context.name);
                 let fix = format!(
-                    "the context {name} was used. If its cluster was created again: kubeboot context delete {name}, and add it anew."
+                    "the context {name} was used. If its cluster was created again: kubeboot context delete {name}, and add it anew. \
+                     If its keys were replaced: kubeboot keys confirm FINGERPRINT"
                 );
                 error.report.fix.extend((error.exit == Exit::Rejected).then_some(fix));
                 error
             }),
             (Trust::Context, None) => client.connect(),
+(Trust::Exactly(expected), _) => client.connect_expecting(&expected),
             (Trust::KnownClusters { fingerprint, cluster_id }, _) => {
                 AdminClient { fingerprint, cluster_id, ..client }.connect()
             }

@@ -10,7 +10,7 @@ use model::exit::{CommandError, Exit};
 use model::paths;
 use model::records::ClusterRecord;
 use model::token::{SECRET_LENGTH, compute_fingerprint};
-use protocol::admin::known_clusters::{is_cluster_id, parse_fingerprint};
+use protocol::admin::known_clusters::{ExpectedCluster, is_cluster_id, parse_fingerprint};
 use protocol::admin::maintenance::MaintenanceRequest;
 use protocol::admin::routing::{NodeChoice, Routing, may_be_node_name};
 use protocol::admin::{AdminRequest, waiting};
@@ -283,7 +283,7 @@ impl Target {
         let (node, fingerprint) = (address.to_string(), Some(compute_fingerprint(&cluster.identity_public_key())));
         let cluster_id = Some(cluster.id.clone());
         let route = self.route.get().map(|route| match route.trust {
-            Trust::Context => route.with_node(&node),
+            Trust::Context | Trust::Exactly(_) => route.with_node(&node),
             Trust::KnownClusters { .. } => Route {
                 trust: Trust::KnownClusters { fingerprint, cluster_id: cluster_id.clone() },
                 ..route.with_node(&node)
@@ -298,6 +298,40 @@ impl Target {
             route,
             ..Target::default()
         }
+    }
+
+    /// Returns the target for `node`, or for the one that was reached, which must prove exactly this cluster.
+    pub(super) fn expect_cluster(
+        &self,
+        node: Option<&str>,
+        expected: &ExpectedCluster,
+    ) -> Result<Target, CommandError> {
+        let route = match node {
+            Some(node) => {
+                Route { context: self.loaded_context.clone().transpose()?, ..self.build_plain_route()?.with_node(node) }
+            }
+            None => self.route()?.clone(),
+        };
+        let (node, route) = (Some(route.node.clone()), Route { trust: Trust::Exactly(expected.clone()), ..route });
+        Ok(Target { node, route: route.into(), ..self.clone() })
+    }
+
+    /// Returns the id of the cluster that the user means and where to ask it, without a connection.
+    pub(super) fn find_known_cluster(&self) -> Result<(String, Vec<String>), CommandError> {
+        let (route, context) = (self.build_plain_route()?, self.loaded_context.clone().transpose()?);
+        let known = known_clusters::load_clusters(&route.known_clusters_file).unwrap_or_default();
+        let host = parse_host(&route.node).to_string();
+        let at_node = self.node().and_then(|_| known.resolve(&host, None, None).ok()?.cluster_id);
+        let id = self.cluster_id.clone().or(at_node).or(context.as_ref().map(|it| it.cluster.cluster_id.clone()));
+        let id = id.ok_or_else(|| {
+            let fix = "name a control plane with --node, or give the fingerprint to any command with --fingerprint.";
+            reject_input("The cluster was not found", "this computer has not reached it before", fix)
+        })?;
+        Ok((
+            id,
+            self.node()
+                .map_or_else(|| context.map(|it| it.cluster.list_endpoints()).unwrap_or_default(), |node| vec![node]),
+        ))
     }
 
     /// Returns the target for another address, with the same key and the same expected cluster.

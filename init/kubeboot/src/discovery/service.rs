@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use model::records::ClusterRecord;
 use model::token::compute_fingerprint;
 use protocol::discovery::{
     DiscoveredControlPlanes, DiscoveryAnswer, DiscoveryEvent, DiscoveryKey, DiscoveryResponder, DuplicateClusterWatch,
@@ -59,12 +60,16 @@ impl DuplicateClusterWarning {
 ///
 /// # Errors
 /// The cluster's id is damaged, or the thread can't be started.
-pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, HostError> {
+pub fn start_service(
+    this_node: &ThisNode,
+    other_identities: &[ClusterRecord],
+) -> Result<DuplicateClusterWarning, HostError> {
     let cluster_id = this_node.decode_cluster_id()?;
     let address = this_node.node.address;
     let own_answer = DiscoveryAnswer { cluster_id, address: (address, enrolment::PORT).into() };
     let (bootstrap_key, identity_key) =
         (this_node.cluster.bootstrap_public_key(), this_node.cluster.identity_public_key());
+    let other_keys = other_identities.iter().flat_map(|it| [it.bootstrap_public_key(), it.identity_public_key()]);
     let warning = DuplicateClusterWarning::default();
     let current_warning = warning.clone();
     let on_event = move |event: &DiscoveryEvent| match event {
@@ -81,7 +86,7 @@ pub fn start_service(this_node: &ThisNode) -> Result<DuplicateClusterWarning, Ho
         DiscoveryEvent::IgnoredQueries(text) => info!("discovery: {text}"),
     };
     let mut service = DiscoveryService {
-        responder: DiscoveryResponder::new(own_answer, &bootstrap_key, &identity_key),
+        responder: DiscoveryResponder::new(own_answer, &bootstrap_key, &identity_key).with_other_keys(other_keys),
         duplicate_watch: DuplicateClusterWatch::new(cluster_id, this_node.cluster.bootstrapped_at),
         query_key: DiscoveryKey::from_fingerprint(&compute_fingerprint(&bootstrap_key)),
         next_query: Duration::ZERO,

@@ -7,11 +7,14 @@ use model::certificates::shared_keys::SharedKey;
 use model::certificates::{CertificateAuthority, CertificateSpec, UnixSeconds};
 use model::cluster_records::NodeRecord;
 use model::cluster_records::statement::NodeStatement;
+use model::hex::decode_hex;
+use model::key_ring::{KeyPair, TrustedIdentity, WorkerKeys};
 use model::kubernetes::API_PORT;
 use model::paths;
+use model::records::ClusterRecord;
 use model::settings::shared;
 use model::token::NodeRole;
-use protocol::enrolment::message::{ClusterIdentity, Grant};
+use protocol::enrolment::message::Grant;
 use protocol::enrolment::server::CertificateOrder;
 use protocol::mesh::MeshKey;
 use protocol::mesh::disk_format::FIRST_EPOCH;
@@ -20,18 +23,19 @@ use zeroize::Zeroizing;
 
 use crate::api_client::{ApiClient, fetch_api_servers};
 use crate::node::keys::{self, CertificateSigner};
-use crate::node::{ThisNode, mesh_key};
+use crate::node::{ThisNode, key_ring, mesh_key};
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{files, random};
 
 /// Builds the grant for the node's role. Reads the keys from disk each time, so none stays in this process's memory.
+/// `identity_key` is the one that the connection has proven.
 ///
 /// # Errors
 /// A key can't be read or used to sign.
 pub fn build_grant(
     root: &SystemRoot,
-    this_node: &ThisNode,
+    (this_node, identity_key): (&ThisNode, &keys::Ed25519Key),
     api: &ApiClient,
     node: &NodeRecord,
     certificates: &[CertificateOrder],
@@ -57,21 +61,38 @@ pub fn build_grant(
         certificates,
         secrets: keys.iter().map(read_secret).collect::<Result<_, HostError>>()?,
         statement: match node.role {
-            NodeRole::Worker => Some(issue_statement(root, this_node, node, now)?),
+            NodeRole::Worker => Some(NodeStatement::issue(&this_node.decode_cluster_id()?, node, now, identity_key)),
             NodeRole::ControlPlane => None,
         },
+        key_ring: encode_key_ring(root, node, now)?,
     })
 }
 
-/// Signs the cluster's statement about a worker.
-fn issue_statement(
+/// Returns what a node of this role may know of the latest replacement of keys.
+fn encode_key_ring(
     root: &SystemRoot,
-    this_node: &ThisNode,
     node: &NodeRecord,
     now: UnixSeconds,
-) -> Result<NodeStatement, HostError> {
-    let ClusterIdentity { id, .. } = ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?;
-    Ok(NodeStatement::issue(&id, node, now, &load_ed25519_key(root, paths::IDENTITY_KEY)?))
+) -> Result<Option<Zeroizing<Vec<u8>>>, HostError> {
+    let ring = key_ring::read_ring(root)?;
+    if ring.replacement.is_none() || node.role == NodeRole::ControlPlane {
+        return Ok(ring.replacement.is_some().then(|| ring.without_local_state().to_json()));
+    }
+    let trust = |pair: &KeyPair| -> Result<TrustedIdentity, HostError> {
+        let (record, key) = load_identity(pair)?;
+        let statement = NodeStatement::issue(&decode_hex(&record.id).unwrap_or_default(), node, now, &key);
+        Ok(TrustedIdentity { record, statement: statement.encode_file().map_err(HostError::unexpected)? })
+    };
+    let in_use = key_ring::read_key(root, SharedKey::Identity)?;
+    let identities = [&in_use].into_iter().chain(ring.find_other_identity()).map(trust).collect::<Result<_, _>>()?;
+    Ok(Some(Zeroizing::new(WorkerKeys::new(ring.position(), identities).to_json())))
+}
+
+/// # Errors
+/// The pair is damaged, or has no secret any more.
+pub fn load_identity(pair: &KeyPair) -> Result<(ClusterRecord, keys::Ed25519Key), HostError> {
+    let record = ClusterRecord::parse(pair.public.as_bytes()).map_err(HostError::unexpected)?;
+    Ok((record, keys::Ed25519Key::load(pair.secret.0.as_bytes())?))
 }
 
 /// Signs a certificate (PEM) for a public key (SubjectPublicKeyInfo, DER) with the authority's key on disk.
@@ -86,7 +107,8 @@ pub fn sign_certificate(
 ) -> Result<String, HostError> {
     let authority = request.authority;
     let (certificate, key) = (read_bytes(root, authority.certificate_path())?, read_bytes(root, authority.key_path())?);
-    let signer = CertificateSigner::load(&certificate, &key).context(format!("{authority}"))?;
+    let mut signer = CertificateSigner::load(&certificate, &key).context(format!("{authority}"))?;
+    key_ring::read_ring(root)?.find_chain(SharedKey::Authority(authority)).clone_into(&mut signer.chain);
     signer.issue_for_key(request, spki, now).map_err(HostError::from)
 }
 

@@ -206,6 +206,21 @@ impl EnrolmentStore {
         self.config_maps.send_request(&ApiRequest::Update(object.to_json())).map(drop)
     }
 
+    /// Gives a node's record another node key, and records the former one as removed.
+    ///
+    /// # Errors
+    /// A request failed, or the record has changed since it was read.
+    pub fn replace_node_key(&self, node: &NodeObject, public_key: [u8; 32], now: UnixSeconds) -> Result<(), HostError> {
+        self.record_removal(&node.record, now)?;
+        let object = NodeObject { record: NodeRecord { public_key, ..node.record.clone() }, ..node.clone() };
+        match self.config_maps.send_request(&ApiRequest::Update(object.to_json()))? {
+            ApiResponse::Conflict => {
+                Err(HostError::unexpected(format!("the record of {} has just changed", node.record.name)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Creates a token's object. Returns false if one with its name exists.
     ///
     /// # Errors

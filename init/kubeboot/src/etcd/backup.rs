@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use crate::etcd::snapshot_stream::SnapshotStream;
 use crate::etcd::snapshots::WorkFolder;
-use crate::node::{ThisNode, read_active_release};
+use crate::node::{ThisNode, key_ring, read_active_release};
 use crate::sys::error::{Context, HostError};
 use crate::sys::files;
 use crate::sys::root::SystemRoot;
@@ -97,6 +97,14 @@ fn write_archive(
     for (path, _) in list_backup_files() {
         archive.append_path_with_name(root.path(path), &path[1..]).context(path)?;
     }
+    let ring = key_ring::read_ring(root)?;
+    if ring.replacement.is_some() {
+        let mut ring = ring.without_local_state();
+        // A step of the replacement may have changed some of the files above.
+        ring.local.needs_install = ring.is_open();
+        let json = ring.to_json();
+        append_entry(&mut archive, &paths::KEY_RING[1..], json.len() as u64, json.as_slice())?;
+    }
     append_entry(&mut archive, BACKUP_SNAPSHOT, snapshot.length, snapshot)?;
     Ok(archive.finish()?)
 }
@@ -168,6 +176,7 @@ pub fn unpack_backup(mut backup: impl Read, snapshot: &Path) -> Result<UnpackedB
     let settings =
         shared::parse_toml(&String::from_utf8_lossy(find(BACKUP_SETTINGS)?)).map_err(HostError::unexpected)?;
     let keys = list_backup_files().into_iter().map(|(path, mode)| Ok((path, mode, find(&path[1..])?.clone())));
+    let keys = keys.chain(contents.get(&paths::KEY_RING[1..]).map(|ring| Ok((paths::KEY_RING, 0o600, ring.clone()))));
     let versions = contents.get(BACKUP_VERSIONS).map(|bytes| serde_json::from_slice(bytes).context(BACKUP_VERSIONS));
     Ok(UnpackedBackup { settings, versions: versions.transpose()?, keys: keys.collect::<Result<_, HostError>>()? })
 }

@@ -72,13 +72,17 @@ impl ClusterFolder {
     /// Saves the context with today's ports as the current one, once the cluster's identity is known. Returns whether
     /// it did. A context of this name that the user has since given to another cluster stays.
     pub fn save_context(&self) -> Result<bool, CommandError> {
-        let Some(context) = self.record.build_context(self.key_file()) else { return Ok(false) };
+        let Some(mut context) = self.record.build_context(self.key_file()) else { return Ok(false) };
         let mut is_saved = false;
         ContextFile::locate()?.update(|contexts| {
             let is_free = |it: &model::contexts::ClusterContext| {
                 it.cluster_id == context.cluster_id || it.identity == context.identity
             };
             is_saved = contexts.contexts.get(&self.name).is_none_or(is_free);
+            // `kubeboot keys confirm` changes the fingerprint only there.
+            if let Some(saved) = contexts.contexts.get(&self.name).filter(|it| it.cluster_id == context.cluster_id) {
+                context.fingerprint.clone_from(&saved.fingerprint);
+            }
             if is_saved {
                 contexts.contexts.insert(self.name.clone(), context);
                 contexts.current = Some(self.name.clone());

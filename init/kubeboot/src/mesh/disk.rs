@@ -7,12 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use model::certificates::UnixSeconds;
+use model::hex::encode_hex;
 use model::paths;
 use protocol::mesh::publish::KnownAdmins;
 use protocol::mesh::record::{MAX_RECORD, Record, RecordKind};
 use protocol::mesh::store::RecordStore;
-use protocol::mesh::{disk_format, publish};
+use protocol::mesh::{ClusterVerifier, Verifier, disk_format, publish};
 
+use crate::node::key_ring::find_other_identity;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files};
@@ -136,8 +138,18 @@ pub fn read_admins(
     now: UnixSeconds,
 ) -> Option<KnownAdmins> {
     let records = read_records(root).unwrap_or_default();
-    let store = collect_admin_records(&records, |record| record.verify(cluster_id, identity_key).is_ok());
+    let verifier = build_verifier(root, cluster_id, identity_key);
+    let store = collect_admin_records(&records, |record| verifier.verify_record(record.clone()).is_ok());
     publish::read_admins(&store, now)
+}
+
+/// Returns the verifier for this identity, and for the other one while the node trusts two.
+pub fn build_verifier(root: &SystemRoot, cluster_id: &[u8; 16], identity_key: &[u8; 32]) -> Box<dyn Verifier + Send> {
+    let verifier = ClusterVerifier { cluster_id: *cluster_id, identity_key: *identity_key };
+    match find_other_identity(root, &encode_hex(cluster_id), identity_key) {
+        Some(other) => Box::new([verifier, ClusterVerifier { identity_key: other.identity_public_key(), ..verifier }]),
+        None => Box::new(verifier),
+    }
 }
 
 /// Collects the records that list admins, and those that remove a node, because records of a removed node don't

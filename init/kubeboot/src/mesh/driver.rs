@@ -17,8 +17,8 @@ use protocol::mesh::envelope::MAX_PACKET;
 use protocol::mesh::publish::{self, ClusterFacts, KnownAdmins, UnsignedRecord};
 use protocol::mesh::view::MeshView;
 use protocol::mesh::{
-    ClusterVerifier, Liveness, LocalNode, Mesh, MeshAction, MeshConfig, MeshCounters, MeshEvent, MeshKey, NodeId,
-    StreamId, Time, derive_stream_address,
+    Liveness, LocalNode, Mesh, MeshAction, MeshConfig, MeshCounters, MeshEvent, MeshKey, NodeId, StreamId, Time,
+    derive_stream_address,
 };
 use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixStream};
 use tokio::sync::mpsc::Receiver;
@@ -149,7 +149,7 @@ impl<'a> MeshDriver<'a> {
             mesh_key: mesh_key.clone(),
             statement: statement.map_err(|reason| info!("mesh: {reason}")).ok(),
             sign: Box::new(move |message| node_key.sign(message)),
-            verifier: Box::new(ClusterVerifier { cluster_id: config.cluster_id, identity_key: config.identity_key }),
+            verifier: disk::build_verifier(root, &config.cluster_id, &config.identity_key),
             records: disk::read_records(root)?,
         };
         let mesh = Mesh::new(to_mesh_time(clock::monotonic()), mesh_config);

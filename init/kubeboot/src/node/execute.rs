@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use model::certificates::shared_keys::SERVICE_ACCOUNT_KEY;
+use model::certificates::shared_keys::{SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_PUBLIC_KEY, SharedKey};
 use model::certificates::{CertificateAuthority, CertificateFiles, LeafCertificate, UnixSeconds, verification};
 use model::cluster_records::objects::BootstrapTokens;
 use model::facts::EARLIEST_IMAGE_TIME;
+use model::key_ring::{KeyRing, WorkerKeys};
 use model::kubernetes::{encryption, kubeconfig};
 use model::paths;
 use model::plan::PlanStep;
-use model::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
 use model::records::{ApiEndpoints, ClusterRecord};
 use model::settings::pinned::{PinnedSettings, SettingDifference};
-use model::token::{Seed, Token};
+use model::token::{NodeRole, Seed, Token};
 use protocol::enrolment::join_handshake::EnrolledNode;
 use protocol::mesh::disk_format;
 use zeroize::Zeroizing;
 
 use crate::node::keys::{self, CertificateSigner, KeyError};
-use crate::node::mesh_key;
+use crate::node::{key_ring, mesh_key};
 use crate::sys::error::{ErrorCause, HostError};
 use crate::sys::files::directory_removal;
 use crate::sys::files::file_batch::FileBatch;
@@ -175,7 +175,7 @@ impl<'a> PlanExecutor<'a> {
             }
             PlanStep::Join { .. } => {
                 let granted = self.require_enrolment()?;
-                self.stage_file(paths::CLUSTER_RECORD, granted.enrolled.cluster.to_json().as_bytes(), 0o600)?;
+
                 self.stage_cluster_secrets(granted)?;
                 // A control plane issues its own certificates with the authority keys that it was just given.
                 let leaves =
@@ -195,11 +195,23 @@ impl<'a> PlanExecutor<'a> {
         self.enrolment.ok_or_else(|| StepErrorReason::State("no control plane was asked".to_owned()))
     }
 
-    /// Stages what a control plane granted: the certificates of the authorities, the API servers, a worker's
+    /// Stages what a control plane granted: the cluster's record, the authorities, the API servers, a worker's
     /// statement, the certificates in `leaves`, and the mesh key if it is newer than the one on disk.
     fn stage_grant(&mut self, granted: &EnrolmentResult, leaves: &[LeafCertificate]) -> Result<(), StepErrorReason> {
-        let grant = &granted.enrolled.grant;
+        let (grant, mut leaves) = (&granted.enrolled.grant, leaves);
+        let worker_keys = read_worker_keys(granted)?;
+        let identity = worker_keys.as_ref().and_then(|keys| keys.identities.first());
+        let record = identity.map_or(&granted.enrolled.cluster, |identity| &identity.record).to_json();
+        if !self.read_file(paths::CLUSTER_RECORD).is_ok_and(|stored| *stored == record.as_bytes()) {
+            self.stage_file(paths::CLUSTER_RECORD, record.as_bytes(), 0o600)?;
+        }
         for (authority, certificate) in &grant.authorities {
+            let read_key = |pem: &[u8]| verification::parse_certificate(pem).ok().map(|it| it.public_key);
+            let stored = self.read_file(authority.certificate_path()).ok().and_then(|pem| read_key(&pem));
+            // The certificates of an authority that was replaced may soon be refused, or are already.
+            if grant.role == NodeRole::Worker && stored.is_some() && stored != read_key(certificate.as_bytes()) {
+                leaves = &LeafCertificate::OF_EVERY_NODE;
+            }
             self.stage_file(authority.certificate_path(), certificate.as_bytes(), 0o644)?;
         }
         let endpoints = ApiEndpoints::new(grant.endpoints.iter().copied());
@@ -207,7 +219,9 @@ impl<'a> PlanExecutor<'a> {
         if mesh_key::is_newer_mesh_key(self.root, &grant.mesh_key) {
             self.stage_file(paths::MESH_KEY, &disk_format::encode_key(&grant.mesh_key), 0o600)?;
         }
-        if let Some(statement) = &grant.statement {
+        if let Some(identity) = identity {
+            self.stage_file(paths::WORKER_STATEMENT, &identity.statement, 0o600)?;
+        } else if let Some(statement) = &grant.statement {
             let file = statement
                 .encode_file()
                 .map_err(|reason| StepErrorReason::State(format!("{}: {reason}", paths::WORKER_STATEMENT)))?;
@@ -218,12 +232,22 @@ impl<'a> PlanExecutor<'a> {
             let pair = keys::PemKeyPair { public: certificate.clone(), private_key: key.clone() };
             self.stage_certificate(leaf, CertificateAuthority::Cluster, &pair)?;
         }
-        Ok(())
+        // This comes last, because it says which stage the other files have.
+        worker_keys.map_or(Ok(()), |keys| self.stage_file(paths::WORKER_KEYS, &keys.to_json(), 0o600))
     }
 
     /// Stages the secrets that every control plane holds. The grant of a worker contains none.
     fn stage_cluster_secrets(&mut self, granted: &EnrolmentResult) -> Result<(), StepErrorReason> {
-        granted.enrolled.grant.secrets.iter().try_for_each(|(key, secret)| self.stage_file(key.path(), secret, 0o600))
+        let grant = &granted.enrolled.grant;
+        grant.secrets.iter().try_for_each(|(key, secret)| self.stage_file(key.path(), secret, 0o600))?;
+        let Some(ring) = grant.key_ring.as_ref().filter(|_| grant.role == NodeRole::ControlPlane) else {
+            return Ok(());
+        };
+        let mut ring =
+            KeyRing::parse(ring).map_err(|error| StepErrorReason::State(format!("the grant's key ring: {error}")))?;
+        // The other control plane may have changed its stage while it read the keys.
+        ring.local.needs_install = ring.is_open();
+        self.stage_file(paths::KEY_RING, &ring.to_json(), 0o600)
     }
 
     fn create_directory(&self, path: &str, mode: u32) -> Result<(), StepErrorReason> {
@@ -295,10 +319,14 @@ impl<'a> PlanExecutor<'a> {
     /// Returns the authority that this executor created, or loads it from disk.
     fn load_signer(&mut self, authority: CertificateAuthority) -> Result<&mut CertificateSigner, StepErrorReason> {
         if !self.signers.contains_key(&authority) {
-            let signer = CertificateSigner::load(
+            let mut signer = CertificateSigner::load(
                 &self.read_file(authority.certificate_path())?,
                 &self.read_file(authority.key_path())?,
             )?;
+            key_ring::read_ring(self.root)
+                .unwrap_or_default()
+                .find_chain(SharedKey::Authority(authority))
+                .clone_into(&mut signer.chain);
             self.signers.insert(authority, signer);
         }
         self.signers.get_mut(&authority).ok_or_else(|| StepErrorReason::State(format!("no authority {authority}")))
@@ -337,6 +365,13 @@ impl<'a> PlanExecutor<'a> {
     fn read_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, StepErrorReason> {
         std::fs::read(self.root.path(path)).map(Zeroizing::new).map_err(to_file_error(path))
     }
+}
+
+fn read_worker_keys(granted: &EnrolmentResult) -> Result<Option<WorkerKeys>, StepErrorReason> {
+    let EnrolledNode { cluster, grant } = &*granted.enrolled;
+    let ring = grant.key_ring.as_ref().filter(|_| grant.role == NodeRole::Worker);
+    let keys = ring.map(|bytes| WorkerKeys::parse(bytes, &cluster.id)).transpose();
+    keys.map_err(|error| StepErrorReason::State(format!("the grant's key ring: {error}")))
 }
 
 fn to_file_error(path: &str) -> impl FnOnce(io::Error) -> StepErrorReason {

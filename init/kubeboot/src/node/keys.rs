@@ -38,8 +38,10 @@ fn to_key_error(operation: &str) -> impl Fn(rcgen::Error) -> KeyError {
 
 /// A certificate authority that can sign. Holds its private key, so it has no `Debug`.
 pub struct CertificateSigner {
-    /// The authority's certificate, PEM.
+    /// The authority's certificate, PEM. During a replacement, that of another follows.
     pub certificate: String,
+    /// What follows each server's certificate: [`model::key_ring::KeyPair::chain`].
+    pub chain: String,
     issuer: Issuer<'static, KeyPair>,
     validity: Validity,
 }
@@ -67,7 +69,7 @@ pub fn create_authority(
     let params = build_authority_params(authority, validity);
     let certificate = params.self_signed(&key).map_err(&failed)?.pem();
     let pair = PemKeyPair { public: certificate.clone(), private_key: Zeroizing::new(key.serialize_pem()) };
-    Ok((pair, CertificateSigner { certificate, issuer: Issuer::new(params, key), validity }))
+    Ok((pair, CertificateSigner { certificate, chain: String::new(), issuer: Issuer::new(params, key), validity }))
 }
 
 fn build_authority_params(authority: CertificateAuthority, validity: Validity) -> CertificateParams {
@@ -92,7 +94,7 @@ impl CertificateSigner {
         let (certificate, key) = (text(certificate)?, Zeroizing::new(text(key)?));
         let key = KeyPair::from_pem(&key).map_err(|error| failed(error.to_string()))?;
         let issuer = Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| failed(error.to_string()))?;
-        Ok(CertificateSigner { certificate, issuer, validity: inspected.validity })
+        Ok(CertificateSigner { certificate, chain: String::new(), issuer, validity: inspected.validity })
     }
 
     /// Signs the authority's own certificate again. Its name and its key stay, so the old and the new certificate verify
@@ -103,9 +105,25 @@ impl CertificateSigner {
     pub fn renew(&mut self, authority: CertificateAuthority, now: UnixSeconds) -> Result<(), KeyError> {
         let validity = self.validity.renewed_at(now, CertificateAuthority::LIFETIME);
         let renewed = build_authority_params(authority, validity).self_signed(self.issuer.key());
-        self.certificate = renewed.map_err(to_key_error("renew a certificate authority"))?.pem();
+        let (_, others) = model::certificates::verification::split_first_certificate(&self.certificate);
+        self.certificate = renewed.map_err(to_key_error("renew a certificate authority"))?.pem() + others;
         self.validity = validity;
         Ok(())
+    }
+
+    /// Signs the certificate of the authority that replaces this one.
+    ///
+    /// # Errors
+    /// The crypto library fails.
+    pub fn cross_sign(
+        &self,
+        authority: CertificateAuthority,
+        successor: &CertificateSigner,
+    ) -> Result<String, KeyError> {
+        let mut params = build_authority_params(authority, successor.validity);
+        // Both have one name. Without this, OpenSSL would take the certificate for a self-signed one.
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(successor.issuer.key(), &self.issuer).map_err(to_key_error("sign a new authority"))?.pem())
     }
 
     /// Generates a key and issues a certificate for it.
@@ -145,7 +163,8 @@ impl CertificateSigner {
             ExtendedKeyUsage::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
             ExtendedKeyUsage::Both => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         };
-        Ok(params.signed_by(public, &self.issuer).map_err(&failed)?.pem())
+        let chain = if request.purpose == ExtendedKeyUsage::Server { self.chain.as_str() } else { "" };
+        Ok(params.signed_by(public, &self.issuer).map_err(&failed)?.pem() + chain)
     }
 }
 

@@ -4,6 +4,7 @@
 pub mod admin_cache;
 pub mod execute;
 pub mod joined_node_files;
+pub mod key_ring;
 pub mod keys;
 pub mod mesh_key;
 pub mod never_ready;

@@ -1,6 +1,7 @@
-//! `kubeboot reconfigure`: tries other settings on this node, and goes back if they fail. It takes its order from
+//! `kubeboot reconfigure`: tries other settings or keys on this node, and goes back if they fail. It takes its order from
 //! `upgrade/settings/requests.rs`, and needs neither the cluster nor a write to `/var` to go back.
 
+mod keys;
 mod switch;
 pub(crate) mod system;
 #[cfg(test)]
@@ -59,10 +60,11 @@ pub fn run(_: &Args) -> Exit {
 
 fn run_request(root: &SystemRoot, system: &dyn SettingsSystem) -> Exit {
     let Some(request) = revision::read_request(root) else { return Exit::Success };
+    let subject = if matches!(request.kind, ChangeKind::Keys { .. }) { "keys" } else { "settings" };
     let outcome = Change::prepare(root, system, request).and_then(Change::carry_out);
     if let Err(error) = outcome {
         let reason = limit_text(&error.to_string());
-        system.report_step(&format!("settings: rolled back: {reason}"), StepOutcome::Failed, Duration::ZERO);
+        system.report_step(&format!("{subject}: rolled back: {reason}"), StepOutcome::Failed, Duration::ZERO);
         warn!("{reason}");
         if let Err(error) = revision::update_record(root, |record| record.conclude(StepProgress::Failed(reason))) {
             warn!("{error}");
@@ -124,6 +126,7 @@ impl<'a> Change<'a> {
             }
             ChangeKind::Live => self.try_live(&wanted, pending),
             ChangeKind::Boot => self.judge_boot(),
+            ChangeKind::Keys { replacement, stage, sources } => self.try_keys(replacement, *stage, sources),
             ChangeKind::Return(left) if was_cut_short => {
                 self.return_for_admin(left, (&self.build_settings(left)?.0, &wanted), &pending)
             }

@@ -46,6 +46,11 @@ impl<'a> WatchedSettings<'a> {
         Ok(WatchedSettings { processes: list_release_processes(change.root), ..watched })
     }
 
+    /// Lets programs keep running although they might have had to restart.
+    pub(super) fn excuse_restarts(&mut self, is_unchanged: impl Fn(&str) -> bool) {
+        self.restarts.retain(|program| !is_unchanged(program));
+    }
+
     /// What must work on any node that has just booted. It is Ready, and starts pods, only with a network plugin.
     pub(super) fn after_boot(change: &'a Change<'a>, is_only_about_kubelet: bool) -> Self {
         let expected = change.this_node.expected_state(String::new());

@@ -12,6 +12,7 @@ use model::cluster_records::{BOOTSTRAP_WINDOW, NodeRecord};
 use model::kubernetes::network;
 use model::newer_data::ReadError;
 use model::paths;
+use model::records::ClusterRecord;
 use model::release::ReleaseVersion;
 use model::settings::{Cidr, Role};
 use model::token::NodeRole;
@@ -19,7 +20,7 @@ use protocol::enrolment::api_server_releases::{self, ReleaseRange};
 use protocol::enrolment::connection_limiter::ConnectionLimits;
 use protocol::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy};
 use protocol::enrolment::message::{ClusterIdentity, Grant};
-use protocol::enrolment::server::{CertificateOrder, ServerContext, ServerRole, TransactionOutcome};
+use protocol::enrolment::server::{CertificateOrder, OtherIdentity, ServerContext, ServerRole, TransactionOutcome};
 use protocol::enrolment::takeover::AddressAnswer;
 use protocol::enrolment::transcript::Exporter;
 use protocol::enrolment::{PORT, ServerKeys};
@@ -34,12 +35,13 @@ use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::store::EnrolmentStore;
 use crate::enrolment::{issue, takeover};
 use crate::mesh::MeshStatusReader;
-use crate::node::ThisNode;
 use crate::node::keys::Ed25519Key;
+use crate::node::{ThisNode, key_ring};
 use crate::server;
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, random, tcp};
+use crate::upgrade::replacement::records::repair_records;
 
 /// Asks who is at an address, as [`takeover::probe_address`] does.
 pub type AddressProbe = fn(&SystemRoot, &[u8; 32], IpAddr, &[NodeRecord]) -> Result<AddressAnswer, HostError>;
@@ -53,6 +55,7 @@ pub struct EnrolmentServer {
     pub store: EnrolmentStore,
     identity_key: Ed25519Key,
     cluster_identity: ClusterIdentity,
+    other_identities: Vec<(ClusterRecord, Ed25519Key, bool)>,
     /// The release of this machine.
     release: ReleaseVersion,
     /// The releases of the cluster's API servers, as of the last [`EnrolmentServer::prepare_objects`].
@@ -60,6 +63,14 @@ pub struct EnrolmentServer {
     admin_service: ControlPlaneAdmin,
     is_open: AtomicBool,
     probe_address: AddressProbe,
+}
+
+/// Loads the identities that this control plane can prove beside the one in use, each with whether it is a former one.
+pub fn load_other_identities(root: &SystemRoot) -> Vec<(ClusterRecord, Ed25519Key, bool)> {
+    let ring = key_ring::read_ring(root).unwrap_or_default();
+    let others = ring.find_other_identity().map(|pair| (pair, false)).into_iter();
+    let load = |(pair, is_former)| issue::load_identity(pair).ok().map(|(record, key)| (record, key, is_former));
+    others.chain(ring.list_former_identities().map(|pair| (pair, true))).filter_map(load).collect()
 }
 
 impl EnrolmentServer {
@@ -84,6 +95,7 @@ impl EnrolmentServer {
             is_open: AtomicBool::new(false),
             probe_address: |_, _, _, _| Ok(AddressAnswer::Silence),
             identity_key: issue::load_ed25519_key(root, paths::IDENTITY_KEY)?,
+            other_identities: load_other_identities(root),
             cluster_identity: ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?,
             release,
             api_server_releases: RwLock::new(ReleaseRange::single(release)),
@@ -136,6 +148,11 @@ impl EnrolmentServer {
         self.admin_service.refresh_admins()?;
         issue::ensure_mesh_key(&self.root)?;
         self.update_releases()?;
+        let repaired = repair_records(&self.root, &self.this_node, &self.store);
+        // Until then, the records of a restored etcd would give the present keys to the holder of a former node key.
+        if key_ring::read_ring(&self.root)?.local.has_restored_data {
+            repaired?;
+        }
         let (node, public_key) = (&self.this_node.node, issue::ensure_node_key(&self.root)?.public_key());
         let record =
             NodeRecord { name: node.name.clone(), role: NodeRole::ControlPlane, public_key, address: node.address };
@@ -275,6 +292,14 @@ impl server::ServerBackend for EnrolmentServer {
         }
     }
 
+    fn list_other_identities(&self) -> Vec<OtherIdentity<'_>> {
+        let others = self.other_identities.iter().filter_map(|(record, keys, is_former)| {
+            let cluster = ClusterIdentity::from_record(record).ok()?;
+            Some(OtherIdentity { role: ServerRole::ControlPlane, cluster, keys, is_former: *is_former })
+        });
+        others.collect()
+    }
+
     fn rejected_ranges(&self) -> Vec<Cidr> {
         self.this_node.settings.cluster.all_cidrs()
     }
@@ -309,7 +334,14 @@ impl server::ServerBackend for EnrolmentServer {
     fn issue_grant(&self, admission: &Admission, certificates: &[CertificateOrder]) -> Result<Grant, HostError> {
         self.ensure_open()?;
         let api = self.api.api();
-        issue::build_grant(&self.root, &self.this_node, &api, &admission.node, certificates, clock::unix_seconds())
+        issue::build_grant(
+            &self.root,
+            (&self.this_node, &self.identity_key),
+            &api,
+            &admission.node,
+            certificates,
+            clock::unix_seconds(),
+        )
     }
 }
 

@@ -34,7 +34,7 @@ use protocol::enrolment::log_deduplicator::LogDeduplicator;
 use protocol::enrolment::message::{Grant, Message, Rejection};
 use protocol::enrolment::rejection_reason::RejectionReason;
 use protocol::enrolment::server::{
-    CertificateOrder, Effect, ServerContext, ServerEvent, ServerHandshake, TransactionOutcome,
+    CertificateOrder, Effect, OtherIdentity, ServerContext, ServerEvent, ServerHandshake, TransactionOutcome,
 };
 use protocol::enrolment::takeover::accepts_source;
 use protocol::enrolment::transcript::Exporter;
@@ -66,6 +66,11 @@ pub trait ServerBackend: Send + Sync {
     fn server_keys(&self) -> &(dyn ServerKeys + Send + Sync);
     /// Builds the context of the connection that has this exporter value.
     fn build_context(&self, exporter: Exporter) -> ServerContext;
+    /// Returns the cluster's other identities, while it replaces one and afterwards.
+    fn list_other_identities(&self) -> Vec<OtherIdentity<'_>> {
+        Vec::new()
+    }
+
     /// Returns the address ranges that are not served: those of pods and Services.
     fn rejected_ranges(&self) -> Vec<Cidr>;
     /// Loads the facts that decide about a request.
@@ -272,7 +277,8 @@ async fn serve_connection(socket: TcpStream, from: IpAddr, guard: &ConnectionGua
     };
     guard.advance_stage(ConnectionStage::TlsEstablished);
     let mut handshake =
-        ServerHandshake::new(state.backend.build_context(channel.exporter()), state.backend.server_keys());
+        ServerHandshake::new(state.backend.build_context(channel.exporter()), state.backend.server_keys())
+            .with_other_identities(state.backend.list_other_identities());
     while handshake.max_message_length() > 0 {
         let effects = match channel.receive(handshake.max_message_length()).await {
             Ok(message) => handshake.handle(clock::unix_seconds(), ServerEvent::Message(&message)),

@@ -12,7 +12,7 @@ use model::token::NodeRole;
 use protocol::enrolment::connection_limiter::ConnectionLimits;
 use protocol::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy};
 use protocol::enrolment::message::{ClusterIdentity, Grant};
-use protocol::enrolment::server::{CertificateOrder, ServerContext, ServerRole, TransactionOutcome};
+use protocol::enrolment::server::{CertificateOrder, OtherIdentity, ServerContext, ServerRole, TransactionOutcome};
 use protocol::enrolment::transcript::Exporter;
 use protocol::enrolment::{PORT, ServerKeys};
 
@@ -23,6 +23,7 @@ use crate::enrolment::channel::ChannelTimeouts;
 use crate::enrolment::issue;
 use crate::mesh::{MeshStatusReader, disk};
 use crate::node::ThisNode;
+use crate::node::key_ring::read_worker_keys;
 use crate::node::keys::Ed25519Key;
 use crate::server;
 use crate::sys::error::{Context, HostError};
@@ -34,6 +35,7 @@ pub struct WorkerServer {
     root: SystemRoot,
     name: String,
     cluster_identity: ClusterIdentity,
+    cluster_id: String,
     policy: ClusterPolicy,
     node_key: Ed25519Key,
     admin_service: WorkerAdmin,
@@ -76,6 +78,7 @@ impl WorkerServer {
         let name = this_node.node.name.clone();
         Ok(WorkerServer {
             root: root.clone(),
+            cluster_id: this_node.cluster.id.clone(),
             cluster_identity: ClusterIdentity::from_record(&this_node.cluster).map_err(HostError::unexpected)?,
             policy: ClusterPolicy {
                 bootstrapped_at: this_node.cluster.bootstrapped_at,
@@ -89,13 +92,11 @@ impl WorkerServer {
         })
     }
 
-    /// Reads the cluster's statement about this worker, if there is one. Reads it each time, because it is renewed.
-    fn read_statement(&self) -> Option<NodeStatement> {
-        let file = files::read_optional(&self.root.path(paths::WORKER_STATEMENT)).ok().flatten()?;
-        // A damaged statement, or one about another node, proves nothing. The agent's next renewal replaces it.
-        NodeStatement::parse_file(&file)
-            .ok()
-            .filter(|statement| statement.describes(NodeRole::Worker, &self.name, &self.node_key.public_key()))
+    /// Returns the role with the statement in this file. A damaged one, or one about another node, proves nothing. The
+    /// agent's next renewal replaces it.
+    fn build_role(&self, file: &[u8]) -> ServerRole {
+        let is_own = |it: &NodeStatement| it.describes(NodeRole::Worker, &self.name, &self.node_key.public_key());
+        ServerRole::Worker(NodeStatement::parse_file(file).ok().filter(is_own).map(Box::new))
     }
 
     /// Starts the server. It runs until the process ends.
@@ -119,7 +120,9 @@ impl server::ServerBackend for WorkerServer {
     }
 
     fn build_context(&self, exporter: Exporter) -> ServerContext {
-        let role = ServerRole::Worker(self.read_statement().map(Box::new));
+        // The file is read each time, because it is renewed.
+        let statement = files::read_optional(&self.root.path(paths::WORKER_STATEMENT));
+        let role = self.build_role(&statement.ok().flatten().unwrap_or_default());
         ServerContext {
             role,
             cluster: self.cluster_identity.clone(),
@@ -127,6 +130,16 @@ impl server::ServerBackend for WorkerServer {
             exporter,
             nonce: random::generate_bytes(),
         }
+    }
+
+    /// The identity in use is among them, because a grant may have changed that since the server's start.
+    fn list_other_identities(&self) -> Vec<OtherIdentity<'_>> {
+        let identities = read_worker_keys(&self.root, &self.cluster_id).identities.into_iter().filter_map(|identity| {
+            let (role, cluster) =
+                (self.build_role(&identity.statement), ClusterIdentity::from_record(&identity.record).ok()?);
+            Some(OtherIdentity { role, cluster, keys: &self.node_key, is_former: false })
+        });
+        identities.collect()
     }
 
     fn rejected_ranges(&self) -> Vec<Cidr> {

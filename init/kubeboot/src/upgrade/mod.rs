@@ -8,6 +8,7 @@ pub mod observer;
 pub mod os_image;
 pub mod probe_pod;
 pub mod processes;
+pub mod replacement;
 pub mod requests;
 mod scheduled_pod;
 pub mod settings;

@@ -117,6 +117,12 @@ pub fn parse_certificate(pem: &[u8]) -> Result<ParsedCertificate, CertificateErr
     })
 }
 
+/// Splits a file of certificates after the first one, which for an authority is the one that signs.
+pub fn split_first_certificate(pem: &str) -> (&str, &str) {
+    const END: &str = "-----END CERTIFICATE-----\n";
+    pem.split_at(pem.find(END).map_or(pem.len(), |index| index + END.len()))
+}
+
 /// Returns the first UID in a subject ([`UID_OID`]).
 pub(super) fn find_uid(subject: &X509Name<'_>) -> Option<String> {
     let has_type = |oid: &Oid<'_>| oid.iter().is_some_and(|arcs| arcs.eq(UID_OID));

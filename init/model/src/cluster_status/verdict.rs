@@ -401,6 +401,11 @@ fn judge_rollouts(state: &UpgradeState) -> Vec<ClusterFinding> {
     let failures = [
         ("upgrade", of_upgrade, state.advise_on_stopped_upgrade()),
         ("settings", of_settings, state.advise_on_stopped_settings()),
+        (
+            "keys",
+            state.keys.as_ref().and_then(|it| it.failure.as_ref()),
+            state.keys.as_ref().and_then(|it| it.advise_on_failure()),
+        ),
     ];
     let stopped = failures.into_iter().filter_map(|(subject, failure, fix)| {
         let NodeFailure { node, reason } = failure?;
@@ -411,7 +416,15 @@ fn judge_rollouts(state: &UpgradeState) -> Vec<ClusterFinding> {
         let observed = format!("the text of the cluster's settings is refused: {}", problem.reason);
         ClusterFinding::new(Cause::Rollout, observed, "correct it: kubeboot settings apply FILE")
     });
-    stopped.chain(refused).collect()
+    let is_stolen = state.find_open_replacement().is_some_and(|it| it.replacement.is_after_theft && it.awaits_finish());
+    let unfinished = is_stolen.then(|| {
+        ClusterFinding::new(
+            Cause::Rollout,
+            "the stolen keys still open the cluster".to_owned(),
+            "drop them: kubeboot keys finish",
+        )
+    });
+    stopped.chain(refused).chain(unfinished).collect()
 }
 
 impl WriteFailure {

@@ -38,7 +38,7 @@ impl Rollout {
                 }
                 // The finish of another release's minor upgrade is not for this rollout to order.
                 NodeStep::Finish | NodeStep::UpgradeKubelet => report.digest == self.digest,
-                NodeStep::RollBack | NodeStep::Configure => true,
+                NodeStep::RollBack | NodeStep::Configure | NodeStep::ChangeKeys | NodeStep::RewriteSecrets => true,
             })
         };
         let due = self.list_due_nodes(nodes);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::{BUDGET_TIMEOUT_KEY, CONFIG_KEYS, ConfigError, HOLD_PREFIX, UpgradeConfig};
 use crate::cluster_upgrade::object::UpgradeObject;
-use crate::cluster_upgrade::order::{NodeStanding, NodeStep};
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep, RolloutKind};
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::cluster_upgrade::view::format_override_command;
 use crate::cluster_upgrade::{MAX_EVENTS, Rollout, RolloutPhase, UpgradeLease, UpgradeState};
@@ -61,6 +61,10 @@ pub enum CommandRefusal {
     UnknownHold(String),
     #[error("{node} is catching up with {version}, which is not the latest upgrade")]
     CatchingUp { node: String, version: TargetVersion },
+    #[error("the control plane {0} must take every step of a replacement of keys")]
+    NeedsKeys(String),
+    #[error("keys are being replaced, and the earlier release may not know two sets of them")]
+    ReplacingKeys,
 }
 
 impl CommandRefusal {
@@ -80,6 +84,10 @@ impl CommandRefusal {
             Self::CatchingUp { node, .. } => {
                 return format!("wait for that node, or go on without it: {}", format_override_command(node));
             }
+            Self::NeedsKeys(node) => {
+                return format!("repair it, or if it is lost: kubeboot node remove {node} --without-drain");
+            }
+            Self::ReplacingKeys => "first run: kubeboot keys undo --wait",
             Self::NoReason => "give one with --reason.",
             _ => "see: kubeboot upgrade status",
         };
@@ -110,6 +118,9 @@ impl UpgradeObject {
         let text = match command {
             UpgradeCommand::Finish => return self.state.finish_rollout(nodes, Some(admin), now),
             UpgradeCommand::TrustKeys(keys) => return self.state.add_keys(keys, nodes, admin, now),
+            UpgradeCommand::RollBack if self.state.is_replacement_newer_than_upgrade() => {
+                return Err(CommandRefusal::ReplacingKeys);
+            }
             UpgradeCommand::RollBack => return self.state.roll_back(admin, now),
             UpgradeCommand::Override { node, reason } => {
                 return self.state.override_node(nodes, node, reason, admin, now);
@@ -120,7 +131,8 @@ impl UpgradeObject {
             }
             UpgradeCommand::Resume => {
                 let has_settings_failure = self.state.settings.as_mut().and_then(|it| it.failure.take()).is_some();
-                let has_resumed = self.data.remove("paused").is_some() || has_settings_failure;
+                let has_keys_failure = self.state.keys.as_mut().and_then(|it| it.failure.take()).is_some();
+                let has_resumed = self.data.remove("paused").is_some() || has_settings_failure || has_keys_failure;
                 // A verdict must not keep a cluster paused, where neither a rollback nor another release could begin.
                 self.state.clear_failure().or_else(|refusal| if has_resumed { Ok(()) } else { Err(refusal) })?;
                 "resumed".to_owned()
@@ -213,7 +225,7 @@ impl UpgradeState {
         self.verdicts.entry(rollout.digest).or_insert_with(|| format!("in a rollback by {admin}"));
         let number = self.record_event(now, &format!("a rollback is requested by {admin}"));
         // The holders are away already, so they go back first.
-        for lease in self.leases.values_mut().filter(|lease| lease.step != NodeStep::Configure) {
+        for lease in self.leases.values_mut().filter(|lease| lease.step.kind() == RolloutKind::Release) {
             *lease = UpgradeLease { number, step: NodeStep::RollBack, sources: Vec::new(), parts: Vec::new() };
         }
         Ok(())
@@ -228,9 +240,17 @@ impl UpgradeState {
         now: UnixSeconds,
     ) -> Result<(), CommandRefusal> {
         let is_about_settings = self.is_held_up_by_settings(name);
-        let (failure, overridden, condemned) = match (&mut self.settings, &mut self.rollout) {
-            (Some(settings), _) if is_about_settings => (&mut settings.failure, &mut settings.overridden, None),
-            (_, Some(it)) => {
+        let is_about_keys = self.is_held_up_by_keys(name);
+        if is_about_keys
+            && self.find_open_replacement().is_some()
+            && nodes.iter().any(|node| node.name == name && node.is_control_plane)
+        {
+            return Err(CommandRefusal::NeedsKeys(name.to_owned()));
+        }
+        let (failure, overridden, condemned) = match (&mut self.keys, &mut self.settings, &mut self.rollout) {
+            (Some(keys), ..) if is_about_keys => (&mut keys.failure, &mut keys.overridden, None),
+            (_, Some(settings), _) if is_about_settings => (&mut settings.failure, &mut settings.overridden, None),
+            (.., Some(it)) => {
                 (&mut it.failure, &mut it.overridden, (it.phase != RolloutPhase::RollingBack).then_some(it.digest))
             }
             _ => return Err(CommandRefusal::NoRollout),

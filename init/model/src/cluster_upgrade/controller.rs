@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::UpgradeConfig;
 use crate::cluster_upgrade::object::UpgradeObject;
-use crate::cluster_upgrade::order::{NodeStanding, NodeStep, choose_next_nodes, find_newer_report};
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep, RolloutKind, choose_next_nodes, find_newer_report};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
-use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, settings};
+use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState, replacement, settings};
 use crate::console_text::limit_text;
 
 /// In seconds.
@@ -31,6 +31,7 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
     }
     record_end_of_phase(state, nodes, now);
     settings::order::record_end(state, nodes, now);
+    replacement::order::record_end_of_stage(state, nodes, now);
     // Budgets and MetalLB were not looked at for the other rollout, so its nodes begin in the next round.
     if state.switch_rollout(nodes) {
         return;
@@ -55,6 +56,7 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
         state.leases.insert(node.name.clone(), UpgradeLease { number, step, sources, parts: Vec::new() });
     }
     settings::order::grant_leases(state, &config, nodes, now);
+    replacement::order::grant_leases(state, &config, nodes, now);
 }
 
 /// Ends the leases of machines that have left the cluster. A missing Node does not show that: its machine may be in the
@@ -75,7 +77,7 @@ pub fn end_leases_of_removed_nodes(
 fn end_lease(state: &mut UpgradeState, name: &str, step: NodeStep, outcome: &str, now: UnixSeconds) {
     state.leases.remove(name);
     state.record_event(now, &format!("{name}: {step} {outcome}"));
-    if step != NodeStep::Configure {
+    if step.kind() == RolloutKind::Release {
         state.restart_budget_wait(now);
     }
 }
@@ -121,7 +123,10 @@ fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<
     if let (NodeStep::Configure, Some(rollout)) = (lease.step, &mut state.settings) {
         return rollout.collect_outcome(lease, node);
     }
-    let Some(rollout) = state.rollout.as_mut().filter(|_| lease.step != NodeStep::Configure) else {
+    if let (RolloutKind::Keys, Some(rollout)) = (lease.step.kind(), &mut state.keys) {
+        return rollout.collect_outcome(lease, node);
+    }
+    let Some(rollout) = state.rollout.as_mut().filter(|_| lease.step.kind() == RolloutKind::Release) else {
         return Some("ends, because its rollout is gone".to_owned());
     };
     let reason = match node.find_progress(lease.number) {

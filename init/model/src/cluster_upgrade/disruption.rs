@@ -103,7 +103,7 @@ impl Rollout {
             NodeStep::Install => reboots || (!node.is_control_plane && is_older),
             NodeStep::RollBack => reboots || (!node.is_control_plane && self.previous_minor.is_some()),
             NodeStep::UpgradeKubelet => true,
-            NodeStep::Finish | NodeStep::Configure => false,
+            NodeStep::Finish | NodeStep::Configure | NodeStep::ChangeKeys | NodeStep::RewriteSecrets => false,
         }
     }
 }

@@ -28,7 +28,7 @@ pub fn judge_step(rollout: &Rollout, lease: &UpgradeLease, status: &ReleaseStatu
                 _ => StepProgress::Failed(content.reason.clone()),
             })
         }
-        (NodeStep::Configure, _) => None,
+        (NodeStep::Configure | NodeStep::ChangeKeys | NodeStep::RewriteSecrets, _) => None,
         (NodeStep::RollBack, _) => leaves.is_none().then(|| conclude(&status.progress.recovery_problem)),
         (_, Some(minor)) if attempts.next().is_some() => Some(conclude(&minor.problem)),
         (NodeStep::Finish, Some(minor)) if !minor.has_finish_passed => None,

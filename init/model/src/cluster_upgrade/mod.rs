@@ -10,7 +10,7 @@
 //! 5. [`view`] is what admins are told.
 //!
 //! [`disruption`] lets reboots wait for holds and budgets, and [`catch_up`] returns to earlier rollouts.
-//! The cluster's [`settings`] use the same object, leases and reports.
+//! The cluster's [`settings`] and the [`replacement`] of its keys use the same object, leases and reports.
 
 pub mod catch_up;
 pub mod commands;
@@ -22,6 +22,7 @@ pub mod keys;
 pub mod object;
 pub mod order;
 pub mod plan;
+pub mod replacement;
 pub mod report;
 pub mod settings;
 #[cfg(test)]
@@ -34,7 +35,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::UnixSeconds;
-use crate::cluster_upgrade::order::NodeStep;
+use crate::cluster_upgrade::order::{NodeStep, RolloutKind};
 use crate::console_text::limit_text;
 use crate::release::manifest::Digest;
 use crate::release::signature::{KeyId, PublicSigningKey};
@@ -84,6 +85,9 @@ pub struct UpgradeState {
     /// Why the present text of the settings is not that revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settings_problem: Option<settings::SettingsProblem>,
+    /// The latest replacement of the cluster's keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys: Option<replacement::KeyRollout>,
     /// Why MetalLB's speakers must not restart, as a control plane found when a node was last due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metallb_problem: Option<String>,
@@ -175,17 +179,21 @@ impl UpgradeState {
         self.leases.get(node) == Some(lease) && self.withheld_leases.get(node) != Some(&lease.number)
     }
 
+    pub fn has_lease(&self, kind: RolloutKind) -> bool {
+        self.leases.values().any(|lease| lease.step.kind() == kind)
+    }
+
     fn has_release_lease(&self) -> bool {
-        self.leases.values().any(|lease| lease.step != NodeStep::Configure)
+        self.has_lease(RolloutKind::Release)
     }
 
     pub fn has_settings_lease(&self) -> bool {
-        self.leases.values().any(|lease| lease.step == NodeStep::Configure)
+        self.has_lease(RolloutKind::Settings)
     }
 
     /// Whether the cluster has had a rollout of any kind. Nodes may have to catch up with it at any time.
     pub fn has_any_rollout(&self) -> bool {
-        self.rollout.is_some() || self.settings.is_some()
+        self.rollout.is_some() || self.settings.is_some() || self.keys.is_some()
     }
 
     /// Returns the rollout while machines act on it, or will do so by themselves.

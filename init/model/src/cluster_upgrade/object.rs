@@ -10,7 +10,7 @@ use crate::api_objects::api_types;
 use crate::cluster_records::objects::{ConfigMapData, NAMESPACE};
 use crate::cluster_upgrade::UpgradeState;
 use crate::cluster_upgrade::config::{BUDGET_TIMEOUT_KEY, ConfigError, UpgradeConfig};
-use crate::cluster_upgrade::order::NodeStep;
+use crate::cluster_upgrade::order::RolloutKind;
 use crate::hex::encode_hex;
 use crate::kubernetes::addons::rbac::{READ, build_bound_role, build_named_rule, build_subject};
 use crate::newer_data::{ReadError, check_format, parse_json};
@@ -20,9 +20,10 @@ pub const NAME: &str = "upgrade";
 pub const PATH: &str = "/api/v1/namespaces/kubeboot-system/configmaps/upgrade";
 /// The only key that is kubeboot's own.
 const STATE_KEY: &str = "state";
-/// The field of the state for the leases of [`NodeStep::Configure`]. Among the other leases, that step would make the
-/// whole state unreadable for the releases that don't know it.
-const SETTINGS_LEASES: &str = "settings-leases";
+/// The fields of the state for the leases that are not a release's. Among those, their steps would make the whole state
+/// unreadable for the releases that don't know them.
+const OTHER_LEASES: [(RolloutKind, &str); 2] =
+    [(RolloutKind::Settings, "settings-leases"), (RolloutKind::Keys, "key-leases")];
 /// The labels that repeat who holds a lease, so that a worker can watch for its own.
 const LABEL_PREFIX: &str = "lease.kubeboot.local/";
 
@@ -59,7 +60,7 @@ impl UpgradeObject {
         check_format(&name, manifest_format.unwrap_or_default(), manifest::FORMAT)?;
         let read = |error: ReadError| error.describe_damage(add_fix);
         let mut state: UpgradeState = parse_json(&name, text.as_bytes(), 1).map_err(read)?;
-        if let Some(leases) = state.later_fields.remove(SETTINGS_LEASES) {
+        for leases in OTHER_LEASES.map(|(_, field)| state.later_fields.remove(field)).iter().flatten() {
             state.leases.append(&mut parse_json(&name, leases.to_string().as_bytes(), 1).map_err(read)?);
         }
         if let Some(Value::String(bound)) = state.later_fields.remove(BUDGET_TIMEOUT_KEY) {
@@ -72,8 +73,10 @@ impl UpgradeObject {
         let (mut data, mut state) = (self.data.clone(), self.state.clone());
         // Earlier releases stop at a key that they don't know, as after a rollback, but keep such a field of the state.
         state.later_fields.extend(data.remove_entry(BUDGET_TIMEOUT_KEY).map(|(key, bound)| (key, json!(bound))));
-        let leases: BTreeMap<_, _> = state.leases.extract_if(.., |_, it| it.step == NodeStep::Configure).collect();
-        state.later_fields.extend((!leases.is_empty()).then(|| (SETTINGS_LEASES.to_owned(), json!(leases))));
+        for (kind, field) in OTHER_LEASES {
+            let leases: BTreeMap<_, _> = state.leases.extract_if(.., |_, it| it.step.kind() == kind).collect();
+            state.later_fields.extend((!leases.is_empty()).then(|| (field.to_owned(), json!(leases))));
+        }
         data.insert(STATE_KEY.to_owned(), json!(state).to_string());
         let metadata = match self.metadata.clone() {
             Some(kept) => json!(KeptMetadata { labels: self.build_labels(), ..kept }),
@@ -113,7 +116,10 @@ pub fn read_lease_number(object: &Value, node: &str) -> Option<u64> {
 /// Names a node that holds a lease, even one for a step that only a newer kubeboot knows.
 pub fn read_lease_holder(object: &Value) -> Option<String> {
     let state = read_plain_state(object);
-    ["leases", SETTINGS_LEASES].iter().find_map(|field| state[field].as_object()?.keys().next().cloned())
+    ["leases"]
+        .into_iter()
+        .chain(OTHER_LEASES.map(|(_, field)| field))
+        .find_map(|field| state[field].as_object()?.keys().next().cloned())
 }
 
 fn read_plain_state(object: &Value) -> Value {

@@ -27,6 +27,30 @@ pub enum NodeStep {
     RollBack,
     /// The node takes a revision of the cluster's settings.
     Configure,
+    /// The node goes to the stage of a replacement of keys.
+    ChangeKeys,
+    /// A control plane writes every Secret anew, with the key that is in use.
+    RewriteSecrets,
+}
+
+/// What a rollout changes. Only one kind holds leases at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RolloutKind {
+    Release,
+    Settings,
+    Keys,
+}
+
+impl NodeStep {
+    pub fn kind(self) -> RolloutKind {
+        match self {
+            NodeStep::Install | NodeStep::Finish | NodeStep::UpgradeKubelet | NodeStep::RollBack => {
+                RolloutKind::Release
+            }
+            NodeStep::Configure => RolloutKind::Settings,
+            NodeStep::ChangeKeys | NodeStep::RewriteSecrets => RolloutKind::Keys,
+        }
+    }
 }
 
 impl fmt::Display for NodeStep {
@@ -87,6 +111,10 @@ pub enum WaitReason {
     ReleaseTooOld(String),
     #[error("a release is being rolled out")]
     ReleaseFirst,
+    #[error("a node takes a step of another rollout")]
+    OtherRollout,
+    #[error("the release of {0} is too old to replace keys. Fix: kubeboot upgrade RELEASE --cluster")]
+    TooOldForKeys(String),
     #[error("{0}. Fix: see kubeboot status --cluster")]
     MetalLb(String),
     #[error("{0}")]
@@ -264,7 +292,7 @@ pub fn choose_next_nodes<'a>(
     check_holders(state, nodes)?;
     let holds_lease = |node: &ClusterNode| state.leases.contains_key(&node.name);
     let mut due = rollout.list_due_nodes(nodes);
-    due.retain(|(node, _)| !holds_lease(node) && !state.has_settings_lease());
+    due.retain(|(node, _)| !holds_lease(node) && !state.has_settings_lease() && !state.has_lease(RolloutKind::Keys));
     let Some(&(next, step)) = due.first() else { return Ok(due) };
     if config.is_paused {
         return Err(WaitReason::Paused);

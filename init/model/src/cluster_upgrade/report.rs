@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::api_objects::{CONTROL_PLANE_LABEL, Node};
+use crate::cluster_upgrade::replacement::KeysReport;
 use crate::cluster_upgrade::settings::SettingsReport;
 use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::newer_data::{NewerData, ReadError, parse_json};
@@ -52,6 +53,9 @@ pub struct NodeReport {
     /// The version of the node's kubeboot, since 0.2.0. Every agent replaces the whole report when it starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubeboot: Option<String>,
+    /// None if the node's kubeboot can't replace keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<KeysReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +90,7 @@ impl NodeReport {
             lease: None,
             takes_next_etcd: true,
             settings: None,
+            keys: None,
             kubeboot: Some(env!("CARGO_PKG_VERSION").to_owned()),
         })
     }

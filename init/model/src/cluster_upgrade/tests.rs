@@ -3,6 +3,7 @@
 mod catch_up;
 mod disruption;
 mod leases;
+mod replacement;
 mod settings;
 
 use proptest::prelude::*;
@@ -53,6 +54,7 @@ pub(crate) fn build_report(is_control_plane: bool, version: ReleaseVersion) -> N
         files: vec![NEW],
         lease: None,
         takes_next_etcd: true,
+        keys: None,
         settings: None,
         kubeboot: None,
     }
@@ -132,6 +134,13 @@ impl Cluster {
                 report.settings.as_mut().unwrap().digest = revision.digest_parts(&lease.parts, node.is_control_plane);
                 node.marks = crate::cluster_upgrade::settings::marks::NodeMarks::from_parts(revision, &lease.parts);
             }
+            (NodeStep::ChangeKeys, _) => {
+                let rollout = self.object.state.keys.as_ref().unwrap();
+                let position =
+                    crate::key_ring::KeyPosition { digest: Some(rollout.replacement.digest), stage: rollout.target };
+                report.keys = Some(crate::cluster_upgrade::replacement::KeysReport { position, is_settled: true });
+            }
+            (NodeStep::RewriteSecrets, _) => {}
             (NodeStep::RollBack, _) => *report = build_report(node.is_control_plane, self.old),
         }
         report.lease = Some((lease.number, progress));

@@ -194,6 +194,7 @@ pub fn summarize_upgrade(object: &UpgradeObject, running: Option<(ReleaseVersion
         lines.extend(config.describe_holds().map(|hold| format!("Hold: {hold}")));
     }
     lines.extend(super::settings::view::describe_trouble(state));
+    lines.extend(super::replacement::view::describe_replacement(state));
     lines.extend(state.available.iter().filter(is_newer).map(offer));
     lines.extend(state.channel_problem.clone());
     lines

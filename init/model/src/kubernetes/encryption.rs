@@ -9,16 +9,7 @@ use crate::certificates::CertificateError::{self, Unreadable};
 
 /// Length of a key in bytes: XSalsa20 and Poly1305 use 256 bits.
 pub const KEY_LENGTH: usize = 32;
-
-/// Renders the configuration with one key. It is secret. The provider `identity` comes last, so that the API
-/// server can still read Secrets that were stored without encryption.
-///
-/// It uses secretbox because the API server does not limit the number of messages per AES-GCM key, and AES-CBC
-/// has no authentication.
-pub fn render_config(key: &[u8; KEY_LENGTH]) -> Zeroizing<String> {
-    let key = Zeroizing::new(STANDARD.encode(key));
-    Zeroizing::new(format!(
-        "apiVersion: apiserver.config.k8s.io/v1
+const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
 resources:
 - resources:
@@ -26,12 +17,43 @@ resources:
   providers:
   - secretbox:
       keys:
-      - name: key1
-        secret: {}
-  - identity: {{}}
-",
-        key.as_str()
-    ))
+";
+const ENTRY_START: &str = "      - name: ";
+const TAIL: &str = "  - identity: {}\n";
+
+/// Renders the configuration with one key. It is secret. The provider `identity` comes last, so that the API
+/// server can still read Secrets that were stored without encryption.
+///
+/// It uses secretbox because the API server does not limit the number of messages per AES-GCM key, and AES-CBC
+/// has no authentication.
+pub fn render_config(key: &[u8; KEY_LENGTH]) -> Zeroizing<String> {
+    render_entries(&[&render_entry("key1", key)])
+}
+
+/// Renders one key of the list. Stored Secrets refer to it by its name.
+pub fn render_entry(name: &str, key: &[u8; KEY_LENGTH]) -> Zeroizing<String> {
+    Zeroizing::new([ENTRY_START, name, "\n        secret: ", &Zeroizing::new(STANDARD.encode(key)), "\n"].concat())
+}
+
+/// Renders the configuration with these keys. The first one encrypts.
+pub fn render_entries(entries: &[&str]) -> Zeroizing<String> {
+    Zeroizing::new([&[HEAD], entries, &[TAIL]].concat().concat())
+}
+
+/// Returns the keys of a configuration, or none if somebody has changed more than its keys.
+pub fn extract_entries(config: &str) -> Option<&str> {
+    let entries = config.strip_prefix(HEAD)?.strip_suffix(TAIL)?;
+    let is_entry = |entry: &str| entry.starts_with(ENTRY_START) && entry.lines().count() == 2;
+    split_entries(entries).all(is_entry).then_some(entries)
+}
+
+pub fn split_entries(mut entries: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let length = entries.split_inclusive('\n').take(2).map(str::len).sum();
+        let entry;
+        (entry, entries) = entries.split_at(length);
+        (length > 0).then_some(entry)
+    })
 }
 
 /// Checks that these bytes are an EncryptionConfiguration. An admin may have changed its 256-bit keys and added

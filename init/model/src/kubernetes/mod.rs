@@ -70,6 +70,8 @@ pub struct RenderContext<'a> {
     pub startup_file_digests: BTreeMap<&'static str, String>,
     /// The certificates that this node's API server refuses.
     pub revocations: Vec<authorization::Revocation>,
+    /// Whether [`crate::paths::SIGNING_CA`] exists.
+    pub has_signing_ca: bool,
 }
 
 /// A file that each boot writes.
@@ -242,6 +244,7 @@ pub mod sample {
             provider_id: None,
             emulated_version: None,
             revocations: Vec::new(),
+            has_signing_ca: false,
             startup_file_digests: static_pods::POD_NAMES
                 .into_iter()
                 .map(|name| (name, "0123456789abcdef".to_owned()))

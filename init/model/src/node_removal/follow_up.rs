@@ -7,8 +7,7 @@ use crate::node_removal::{RemovalStep, describe_stranded_volumes};
 use crate::token::NodeRole;
 use crate::volumes::LocalVolume;
 
-/// The secrets that every control plane has, and what somebody who has them can do. kubeboot can't replace any of
-/// them in an existing cluster.
+/// The secrets that every control plane has, and what somebody who has them can do.
 pub const EXPOSED_SECRETS: [(&str, &str); 5] = [
     ("authority-keys", "issue certificates that the cluster trusts, in any name, even an admin's"),
     ("service-account-key", "issue tokens for any ServiceAccount"),
@@ -41,8 +40,8 @@ pub fn format_follow_up(name: &str, steps: &[RemovalStep], volumes: Option<&[Loc
     if find_removed_role(steps) == NodeRole::Worker {
         return format!(
             "{removed}\n\
-             The name {name} is reserved for 7 days. Until then the removed machine has valid certificates, which let it read\n\
-             the Secrets of any node with that name. Once it was reset, or its disk destroyed: kubeboot node free-name {name}\n\
+             The name {name} is reserved for 7 days. Until then the removed machine has certificates with which it can pose\n\
+             as a node of that name, although the API refuses them. Once it was reset, or its disk destroyed: kubeboot node free-name {name}\n\
              If it was compromised, revoke the tokens that it may know: kubeboot token list\n\
              To add a new machine: kubeboot token create\n"
         );
@@ -50,10 +49,9 @@ pub fn format_follow_up(name: &str, steps: &[RemovalStep], volumes: Option<&[Loc
     let consequences = EXPOSED_SECRETS.map(|(_, consequence)| consequence);
     format!(
         "{removed}\n\
-         It knew the cluster's keys, and kubeboot can't replace them. Anybody who has its disk can:\n  - {}\n\
+         It knew the cluster's keys. Until they are replaced, anybody who has its disk can:\n  - {}\n\
          A reset leaves the keys in free blocks. Before the disk leaves your control, overwrite or destroy it, which also\n\
-         destroys the volumes on it. If somebody else may have the disk, bootstrap a new cluster, move your workloads to it,\n\
-         and replace the contents of the Secrets.\n\n\
+         destroys the volumes on it. If somebody else may have the disk: kubeboot keys replace --stolen --plan\n\n\
          A new machine can have the same name. To add it: kubeboot token create --role control-plane\n",
         consequences.join("\n  - ")
     )

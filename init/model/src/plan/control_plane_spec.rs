@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::certificates::shared_keys::SERVICE_ACCOUNT_KEY;
+use crate::certificates::shared_keys::{SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_PUBLIC_KEY};
 use crate::certificates::{
     AdminKey, CertificateAuthority, CertificateError, CertificateFiles, CertificateSubject, LeafCertificate,
     ParsedCertificate, UnixSeconds, admin, verification,
@@ -45,9 +45,6 @@ pub(super) const CONTROL_PLANE_DIRECTORIES: &[common_steps::DirectorySpec] = &[
     (kubernetes::AUDIT_LOG_DIR, 0o700, true),
 ];
 
-/// The public half of [`SERVICE_ACCOUNT_KEY`].
-pub const SERVICE_ACCOUNT_PUBLIC_KEY: &str = "/etc/kubernetes/pki/sa.pub";
-
 impl ControlPlaneSpec {
     /// Lists every path whose state the plan needs.
     pub fn observed_paths(&self) -> Vec<String> {
@@ -63,6 +60,8 @@ impl ControlPlaneSpec {
             paths::ETCD_LEFT_OUT,
             // Listed only because a power cut may leave a temporary file beside it.
             paths::MESH_KEY,
+            paths::KEY_RING,
+            paths::SIGNING_CA,
             SERVICE_ACCOUNT_KEY,
             SERVICE_ACCOUNT_PUBLIC_KEY,
             paths::ENCRYPTION_CONFIG,
@@ -165,6 +164,7 @@ pub fn plan_control_plane(
     steps.extend(planner.plan_cluster_record()?);
     common_steps::add_flush(&mut steps);
     steps.extend(planner.plan_authorities(&mut authorities)?);
+    steps.extend(planner.plan_signing_certificate());
     steps.extend(planner.plan_service_account_keys()?);
     steps.extend(planner.plan_encryption_key()?);
     steps.extend(planner.plan_certificates(&authorities));
@@ -326,6 +326,19 @@ impl ControlPlanePlanner<'_> {
             }
         }
         Ok(steps)
+    }
+
+    /// Plans the file that the controller-manager needs while the cluster trusts two authorities.
+    fn plan_signing_certificate(&self) -> Option<PlanStep> {
+        let bundle = String::from_utf8_lossy(self.observed.contents(paths::CLUSTER_CA).unwrap_or_default());
+        let (path, (first, others)) = (paths::SIGNING_CA, verification::split_first_certificate(&bundle));
+        if others.trim().is_empty() {
+            let reason = "the cluster has one authority".to_owned();
+            return self.observed.exists(path).then(|| PlanStep::Remove { path: path.to_owned(), reason });
+        }
+        let is_current = self.observed.contents(path) == Some(first.as_bytes());
+        (!is_current)
+            .then(|| make_write_step(path, 0o644, first.to_owned(), "the cluster has two authorities".to_owned()))
     }
 
     fn is_authority_due(&self, certificate: &ParsedCertificate) -> bool {

@@ -57,6 +57,7 @@ impl JoinedNodeSpec {
             paths::API_ENDPOINTS,
             paths::WORKER_STATEMENT,
             paths::PINNED_SETTINGS,
+            paths::WORKER_KEYS,
         ]
         .map(str::to_owned)
         .into();

@@ -6,6 +6,7 @@ use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 
 use crate::certificates::sample::TestAuthority;
 use crate::certificates::shared_keys::SERVICE_ACCOUNT_KEY;
+use crate::certificates::shared_keys::SERVICE_ACCOUNT_PUBLIC_KEY;
 use crate::certificates::{CertificateFiles, DAY, UnixSeconds, Validity, ValidityState};
 use crate::cluster_records::NodeRecord;
 use crate::cluster_records::statement::NodeStatement;
@@ -13,7 +14,6 @@ use crate::etcd::Membership;
 use crate::facts::Fact;
 use crate::kubernetes::{self, encryption, kubeconfig, sample};
 use crate::paths;
-use crate::plan::control_plane_spec::SERVICE_ACCOUNT_PUBLIC_KEY;
 use crate::plan::joined_node_spec::RenewalScope::{self, Unusable, UnusableOrDue};
 use crate::plan::joined_node_spec::{WORKER_AUTHORITIES, plan_joined_node};
 use crate::plan::observed_files::EtcdDataSize;

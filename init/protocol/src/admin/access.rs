@@ -7,6 +7,7 @@ use model::exit::{CommandError, Exit};
 
 use crate::admin::AdminRequest;
 use crate::admin::inspection::Inspection;
+use crate::admin::keys::KeysAction;
 use crate::admin::maintenance::{MaintenanceRequest, SettingsAction};
 use crate::admin::volumes::VolumeAction;
 
@@ -61,7 +62,7 @@ impl AdminRequest {
 
 impl MaintenanceRequest {
     fn least_role(&self) -> AdminRole {
-        use {SettingsAction as Settings, UpgradeCommand as Steer};
+        use {KeysAction as Keys, SettingsAction as Settings, UpgradeCommand as Steer};
         match self {
             Self::UpgradeStatus {}
             | Self::ReleaseList {}
@@ -72,7 +73,7 @@ impl MaintenanceRequest {
             | Self::ResetTarget {}
             | Self::ClusterStatus {}
             | Self::AddonList {}
-            | Self::Volume { action: VolumeAction::List }
+            | Self::Volume { action: VolumeAction::List } | Self::Keys { action: Keys::Status }
             // A text of the cluster's settings can't have a password.
             | Self::Settings { action: Settings::Get | Settings::Status | Settings::Diff { .. } } => Reader,
             Self::Upgrade { .. }
@@ -93,7 +94,7 @@ impl MaintenanceRequest {
             | Self::Backup { .. }
             | Self::NodeFence { .. }
             | Self::Reset { .. }
-            | Self::AddonApply { .. }
+            | Self::AddonApply { .. } | Self::Keys { action: Keys::Plan { .. } | Keys::Replace { .. } | Keys::Undo | Keys::PlanFinish | Keys::Finish { .. } | Keys::Readmit { .. } }
             | Self::Volume { action: VolumeAction::Adopt { .. } | VolumeAction::Delete { .. } }
             | Self::Settings {
                 action: Settings::Apply { .. } | Settings::Rollback | Settings::RollbackLocal | Settings::Correct { .. },

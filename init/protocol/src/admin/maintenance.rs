@@ -16,12 +16,16 @@ use model::volumes::VolumeFolder;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::key_line::AdminKeyLine;
+use crate::admin::keys::KeysAction;
 use crate::admin::request::{MAX_DRAIN_TIMEOUT, quote_for_shell};
 use crate::admin::volumes::VolumeAction;
 
 /// The types of ssh keys that age can encrypt for.
 pub const RECIPIENT_KEY_TYPES: [&str; 2] = ["ssh-ed25519", "ssh-rsa"];
 const MAX_RECIPIENTS: usize = 16;
+
+/// The flag of `etcd restore` that a node names when it refuses to undo revocations unasked.
+pub const UNDO_REVOCATIONS_FLAG: &str = "--undo-revocations";
 
 /// The range of an upgrade's `hold` and `timeout`, in seconds.
 pub const TRIAL_SECONDS: std::ops::RangeInclusive<u32> = 5..=3600;
@@ -82,6 +86,9 @@ pub enum MaintenanceRequest {
         snapshot: String,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         discard_newer_data: bool,
+        /// Whether the admin accepts that revocations and replacements of keys since the snapshot are undone.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        undo_revocations: bool,
     },
     /// Answer: [`model::etcd::quorum::EtcdReport`].
     EtcdMembers {},
@@ -120,6 +127,9 @@ pub enum MaintenanceRequest {
     },
     Volume {
         action: VolumeAction,
+    },
+    Keys {
+        action: KeysAction,
     },
     /// Answer: [`model::cluster_status::ClusterStatus`].
     ClusterStatus {},
@@ -240,6 +250,7 @@ impl MaintenanceRequest {
         match self {
             Self::Upgrade { cluster, .. } => !cluster,
             Self::Settings { action } => action.is_allowed_on_workers(),
+            Self::Keys { action } => action.is_for_worker(),
             Self::UpgradeStatus {}
             | Self::Rollback { .. }
             | Self::ReleaseList {}
@@ -273,6 +284,7 @@ impl MaintenanceRequest {
             Self::Volume { .. } => true,
             Self::SteerUpgrade { .. } | Self::AddonList {} | Self::AddonApply { .. } => true,
             Self::Settings { action } => !action.is_allowed_on_workers(),
+            Self::Keys { action } => !action.is_for_worker(),
             // Whom the last known list names could also get the keys by a restore.
             Self::Backup { without_api, .. } => !without_api,
             // It is needed most when no API server answers.
@@ -323,6 +335,7 @@ impl MaintenanceRequest {
                 UpgradeCommand::Configure(_) => "upgrade configure",
             }),
             Self::Volume { action } => action.command_line(),
+            Self::Keys { action } => action.command_line(),
             Self::ClusterStatus {} => "status --cluster".to_owned(),
             Self::AddonList {} => "addon list".to_owned(),
             Self::AddonApply { name, purge, file, dry_run, .. } => {
@@ -380,6 +393,7 @@ impl MaintenanceRequest {
             Self::Settings { action: SettingsAction::Diff { .. } } => "The settings were not compared",
             Self::Settings { .. } => "The settings were not changed",
             Self::Volume { action } => action.failure_summary(),
+            Self::Keys { action } => action.failure_summary(),
             Self::ClusterStatus {} => "The cluster's status can't be shown",
             Self::AddonList {} => "The add-ons can't be shown",
             Self::AddonApply { .. } => "The manifests were not applied",
@@ -447,6 +461,7 @@ impl MaintenanceRequest {
             {
                 Err(("this is not a valid node name".to_owned(), "take it from: kubectl get nodes"))
             }
+            Self::Keys { action } => action.validate(),
             Self::Backup { recipients, .. } if recipients.len() > MAX_RECIPIENTS => Err((
                 format!("expected at most {MAX_RECIPIENTS} recipients, found {}", recipients.len()),
                 "give fewer.",
@@ -503,6 +518,7 @@ mod tests {
         assert!(
             send(&AdminRequest::Maintenance(MaintenanceRequest::EtcdRestore {
                 discard_newer_data: false,
+                undo_revocations: false,
                 snapshot: "../x".into()
             }))
             .is_err()

@@ -15,6 +15,7 @@ pub mod exchange;
 pub mod frame;
 pub mod inspection;
 pub mod key_line;
+pub mod keys;
 pub mod known_clusters;
 pub mod logs;
 pub mod machine_report;

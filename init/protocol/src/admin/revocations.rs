@@ -60,6 +60,9 @@ fn revoke_user(user: UserObject, now: UnixSeconds) -> Option<Revocation> {
 
 fn revoke_node(removal: &Value, now: UnixSeconds) -> Option<Revocation> {
     let (since, uid) = removed_nodes::read_removal(removal, now)?;
-    let holder = format!("the node {}", ConfigMapData::new(removal).text("name").unwrap_or_default());
+    let data = ConfigMapData::new(removal);
+    // A control plane's key is also removed when it is replaced.
+    let kind = if data.text("role") == Ok("control-plane") { "a former node key of" } else { "the node" };
+    let holder = format!("{kind} {}", data.text("name").unwrap_or_default());
     Some(Revocation { holder, since, certificates: RevokedCertificates::Uid(uid) })
 }

@@ -20,7 +20,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Answers the discovery queries that reach a control plane.
 pub struct DiscoveryResponder {
-    keys: [DiscoveryKey; 2],
+    keys: Vec<DiscoveryKey>,
     own_answer: DiscoveryAnswer,
     answered_nonces: VecDeque<[u8; 32]>,
     source_limiter: RateLimiter<IpAddr>,
@@ -46,7 +46,9 @@ impl DiscoveryResponder {
     /// cluster's two keys.
     pub fn new(own_answer: DiscoveryAnswer, bootstrap_key: &[u8; 32], identity_key: &[u8; 32]) -> Self {
         DiscoveryResponder {
-            keys: [bootstrap_key, identity_key].map(|key| DiscoveryKey::from_fingerprint(&compute_fingerprint(key))),
+            keys: [bootstrap_key, identity_key]
+                .map(|key| DiscoveryKey::from_fingerprint(&compute_fingerprint(key)))
+                .into(),
             own_answer,
             answered_nonces: VecDeque::new(),
             source_limiter: RateLimiter::new(SOURCE_RATE_LIMIT.0, SOURCE_RATE_LIMIT.1),
@@ -54,6 +56,13 @@ impl DiscoveryResponder {
             ignored: IgnoredQueries::default(),
             last_report: None,
         }
+    }
+
+    /// Also answers for these public keys, which are those of the cluster's other identities.
+    #[must_use]
+    pub fn with_other_keys(mut self, keys: impl Iterator<Item = [u8; 32]>) -> Self {
+        self.keys.extend(keys.map(|key| DiscoveryKey::from_fingerprint(&compute_fingerprint(&key))));
+        self
     }
 
     /// Returns the answer to a message, or `None` if it gets none. `now` may come from any clock that only runs

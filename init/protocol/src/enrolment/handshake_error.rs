@@ -279,6 +279,11 @@ fn explain_rejection(
     }
 }
 
+/// The fix for a node whose control planes don't know its cluster's fingerprint.
+pub const READMISSION_FIX: &str = "if the cluster's keys were replaced while this machine was off, an admin runs: \
+    kubeboot keys readmit ADDRESS, with this machine's address. It keeps its volumes. Otherwise, check that the \
+    address belongs to a control plane of its cluster";
+
 const OTHER_NAME: &str = "give this machine another name with kubeboot.name=";
 
 fn explain_owned_name(role: NodeRole, address: IpAddr, context: &HandshakeContext<'_>) -> Explanation {
@@ -456,9 +461,12 @@ fn explain_unverified_rejection(rejection: Rejection, context: &HandshakeContext
                 match context.purpose {
                     ConnectionPurpose::Administer => {
                         "check that the address belongs to a node of the cluster, and that the fingerprint is the \
-                         cluster's"
+                         cluster's. After a replacement of its keys: kubeboot keys confirm FINGERPRINT"
                     }
-                    _ => "check that the address belongs to a control plane of the cluster that the token is from",
+                    ConnectionPurpose::Rejoin => READMISSION_FIX,
+                    ConnectionPurpose::Join(_) => {
+                        "check that the address belongs to a control plane of the cluster that the token is from"
+                    }
                 },
                 "if it does, find out who intercepts the connection: the real server logs every attempt that it \
                  rejects",

@@ -10,7 +10,7 @@ use model::certificates::expiry::ValidityState;
 use model::certificates::{CertificateSpec, LeafCertificate, UnixSeconds, signing_request};
 use model::cluster_records::statement::NodeStatement;
 use model::codec::SIGNATURE_LENGTH;
-use model::token::compute_fingerprint;
+use model::token::{NodeRole, compute_fingerprint};
 use zeroize::Zeroizing;
 
 use crate::admin::waiting::compute_unverified_fingerprint;
@@ -18,9 +18,9 @@ use crate::enrolment::ServerKeys;
 use crate::enrolment::access_log::{AccessLogEntry, ClientClaims, HandshakeOutcome};
 use crate::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy, decide_admission};
 use crate::enrolment::message::{
-    ClusterIdentity, ConnectionPurpose, EnrolmentRequest, FIRST_VERSION_WITH_OWNERS, FIRST_VERSION_WITH_RETURNS,
-    FIRST_VERSION_WITH_STATEMENTS, FIRST_VERSION_WITH_WEBHOOKS, Grant, Hello, Message, ProtocolVersions, Rejection,
-    ServerProof, WorkerProof, max_length,
+    ClusterIdentity, ConnectionPurpose, EnrolmentRequest, FIRST_VERSION_WITH_KEY_RINGS, FIRST_VERSION_WITH_OWNERS,
+    FIRST_VERSION_WITH_RETURNS, FIRST_VERSION_WITH_STATEMENTS, FIRST_VERSION_WITH_WEBHOOKS, Grant, Hello, Message,
+    ProtocolVersions, Rejection, ServerProof, WorkerProof, max_length,
 };
 use crate::enrolment::rejection_reason::RejectionReason;
 use crate::enrolment::transcript::{Exporter, SignatureLabel, Transcript, hint_matches};
@@ -52,6 +52,15 @@ pub struct ServerContext {
     pub exporter: Exporter,
     /// Fresh random bytes.
     pub nonce: [u8; 32],
+}
+
+/// Another identity of the cluster, which the server proves to a client that asks for it.
+pub struct OtherIdentity<'a> {
+    pub role: ServerRole,
+    pub cluster: ClusterIdentity,
+    pub keys: &'a dyn ServerKeys,
+    /// Whether the identity was replaced. It then only leads recorded workers to the present one.
+    pub is_former: bool,
 }
 
 /// What happens during the handshake.
@@ -184,6 +193,9 @@ pub struct ServerHandshake<'a> {
     context: ServerContext,
     versions: ProtocolVersions,
     keys: &'a dyn ServerKeys,
+    other_identities: Vec<OtherIdentity<'a>>,
+    /// Set if the client has asked for one of them: whether that is a former one.
+    is_former_identity: Option<bool>,
     transcript: Transcript,
     /// The protocol version that both sides use.
     version: u8,
@@ -210,11 +222,18 @@ impl<'a> ServerHandshake<'a> {
             context,
             versions,
             keys,
+            other_identities: Vec::new(),
+            is_former_identity: None,
             transcript,
             version: versions.oldest,
             client,
             state: State::AwaitHello,
         }
+    }
+
+    #[must_use]
+    pub fn with_other_identities(self, other_identities: Vec<OtherIdentity<'a>>) -> Self {
+        ServerHandshake { other_identities, ..self }
     }
 
     /// The length of the longest message that may arrive now, in bytes. 0 means none.
@@ -243,7 +262,9 @@ impl<'a> ServerHandshake<'a> {
             (State::AwaitRecord(pending, admission, certificates), ServerEvent::AdmissionRecorded(outcome)) => {
                 self.handle_admission_outcome(pending, admission, certificates, outcome)
             }
-            (State::AwaitGrant(admission), ServerEvent::GrantIssued(grant)) => self.handle_grant(&admission, *grant),
+            (State::AwaitGrant(admission), ServerEvent::GrantIssued(grant)) => {
+                self.handle_grant(now, &admission, *grant)
+            }
             (State::AwaitAdminCheck(admin_key), ServerEvent::AdminChecked(is_admin)) => {
                 self.handle_admin_check(admin_key, is_admin)
             }
@@ -290,6 +311,7 @@ impl<'a> ServerHandshake<'a> {
             other => return Err(RejectionReason::UnexpectedMessage { expected: "hello", received: other.name() }),
         };
         self.client.purpose = Some(hello.purpose);
+        self.select_identity(&hello);
         self.version = self.check_hello(&hello)?;
         self.transcript.add(bytes);
         let proof = self.build_proof(now)?;
@@ -299,6 +321,18 @@ impl<'a> ServerHandshake<'a> {
             purpose => State::AwaitRequest(purpose),
         };
         Ok(vec![Effect::Send(proof)])
+    }
+
+    fn select_identity(&mut self, hello: &Hello) {
+        let is_meant = |other: &OtherIdentity<'_>| {
+            let fingerprints = [&other.cluster.identity_key, &other.cluster.bootstrap_key].map(compute_fingerprint);
+            hint_matches(&hello.hint, &fingerprints, &self.context.exporter)
+                && (!other.is_former || hello.purpose == ConnectionPurpose::Rejoin)
+        };
+        if let Some(other) = std::mem::take(&mut self.other_identities).into_iter().find(is_meant) {
+            (self.context.role, self.context.cluster) = (other.role, other.cluster);
+            (self.keys, self.is_former_identity) = (other.keys, Some(other.is_former));
+        }
     }
 
     /// Checks that the client expects this cluster and asks for something that this machine serves, and returns the
@@ -390,7 +424,9 @@ impl<'a> ServerHandshake<'a> {
         }
         let signed_bytes = signed_bytes(token_label);
         let ClusterIdentity { id, identity_key, .. } = &self.context.cluster;
-        request.statement.take_if(|statement| statement.verify(id, identity_key, now).is_err());
+        // Whoever has a former identity's key can sign any statement.
+        let is_former = self.is_former_identity == Some(true);
+        request.statement.take_if(|statement| is_former || statement.verify(id, identity_key, now).is_err());
         let pending = PendingRequest { purpose, signed_bytes, request, token_verified: None, lookups: 0 };
         Ok(self.load_facts(Box::new(pending)))
     }
@@ -473,11 +509,22 @@ impl<'a> ServerHandshake<'a> {
 
     /// Sends the grant after a last check: a worker never gets the secrets of a control plane, or a statement about
     /// another node.
-    fn handle_grant(&mut self, admission: &Admission, mut grant: Grant) -> EffectsOrRejection {
+    fn handle_grant(&mut self, now: UnixSeconds, admission: &Admission, mut grant: Grant) -> EffectsOrRejection {
         let node = &admission.node;
         let is_about_node = |statement: &NodeStatement| statement.describes(node.role, &node.name, &node.public_key);
         if grant.role != node.role || !grant.matches_role() || !grant.statement.as_ref().is_none_or(is_about_node) {
             return Err(RejectionReason::ServerFailure("the grant does not match the node or its role".to_owned()));
+        }
+        if let Some(is_former) = self.is_former_identity {
+            // The keys in the grant are those of the identity in use, which only the ring tells a client about.
+            if node.role == NodeRole::ControlPlane && (is_former || self.version < FIRST_VERSION_WITH_KEY_RINGS) {
+                return Err(RejectionReason::OtherCluster);
+            }
+            grant.statement =
+                grant.statement.map(|_| NodeStatement::issue(&self.context.cluster.id, node, now, self.keys));
+        }
+        if self.version < FIRST_VERSION_WITH_KEY_RINGS {
+            grant.key_ring = None;
         }
         if self.version < FIRST_VERSION_WITH_STATEMENTS {
             grant.statement = None;

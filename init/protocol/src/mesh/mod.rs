@@ -192,6 +192,23 @@ impl Verifier for ClusterVerifier {
     }
 }
 
+/// Accepts what either identity has signed, while the cluster replaces one by the other.
+impl Verifier for [ClusterVerifier; 2] {
+    fn verify_announcement(&self, announcement: Announcement) -> Option<Arc<Announcement>> {
+        self[0].verify_announcement(announcement)
+    }
+
+    fn verify_record(&self, record: Record) -> Result<Arc<Record>, RecordError> {
+        let verify = |it: &ClusterVerifier| record.verify(&it.cluster_id, &it.identity_key);
+        verify(&self[0]).or_else(|error| verify(&self[1]).or(Err(error)))?;
+        Ok(Arc::new(record))
+    }
+
+    fn vouches_for(&self, node: &NodeId, statement: &NodeStatement) -> bool {
+        self.iter().any(|verifier| verifier.vouches_for(node, statement))
+    }
+}
+
 /// Signs with the node key.
 pub type SignFn = Box<dyn Fn(&[u8]) -> [u8; 64] + Send>;
 

@@ -2,9 +2,9 @@
 
 use model::etcd::recovery::Quorum;
 use model::etcd::snapshots::BackupVersions;
-use model::exit::Exit;
+use model::exit::{CommandError, Exit};
 use protocol::admin::key_line::AdminKeyLine;
-use protocol::admin::maintenance::RECIPIENT_KEY_TYPES;
+use protocol::admin::maintenance::{RECIPIENT_KEY_TYPES, UNDO_REVOCATIONS_FLAG};
 use serde_json::json;
 
 use crate::admin::server::error::{MaintenanceError, MaintenanceResult, fail, refuse};
@@ -13,7 +13,8 @@ use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::cluster::maintenance;
 use crate::etcd::{backup, recovery, snapshots};
-use crate::node::ThisNode;
+use crate::node::revocations::read_revocations;
+use crate::node::{ThisNode, key_ring};
 use crate::release::staging::lock_maintenance;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
@@ -30,7 +31,7 @@ pub(super) fn restore_snapshot(
     root: &SystemRoot,
     this_node: &ThisNode,
     name: &str,
-    discard_newer_data: bool,
+    (discard_newer_data, undo_revocations): (bool, bool),
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let _lock = lock_maintenance(root)?;
@@ -48,6 +49,9 @@ pub(super) fn restore_snapshot(
         };
         return Err(refuse(reason, fix));
     }
+    if !undo_revocations {
+        check_nothing_is_undone(root, name)?;
+    }
     sink.keep_alive()?;
     recovery::record_former_members(root, &others)?;
     run_with_keepalives(sink, || snapshots::prepare_restore(root, &this_node.node, name))?;
@@ -55,6 +59,30 @@ pub(super) fn restore_snapshot(
         .and_then(|release| maintenance::stop_machine(root, "reboot").map(|()| release))
         .map_err(|error| fail(error, "etcd starts from the snapshot at the next boot.", "restart the machine."))?;
     Ok(write_json(sink, &json!({"restored": name, "release": release, "others": others}))?)
+}
+
+/// Refuses a restore that would give back what was taken away since the snapshot.
+fn check_nothing_is_undone(root: &SystemRoot, name: &str) -> Result<(), MaintenanceError> {
+    let taken_at = snapshots::list_snapshots(root).iter().find(|it| it.name == name).map_or(0, |it| it.time);
+    let revoked = read_revocations(root).into_iter().filter(|revocation| revocation.since > taken_at);
+    let mut undone: Vec<String> = revoked.map(|it| format!("it undoes the revocation of {}", it.holder)).collect();
+    undone.sort();
+    undone.dedup();
+    let replaced = key_ring::read_ring(root)?.replaced_at.into_iter().filter(|(_, time)| *time > taken_at);
+    let keys = replaced.map(|(key, _)| key.name()).collect::<Vec<_>>().join(", ");
+    undone.extend((!keys.is_empty()).then(|| {
+        format!(
+            "it is from before the replacement of {keys}. The machine keeps the new keys, but the admins, nodes, join \
+             tokens and Secrets of that time return"
+        )
+    }));
+    if undone.is_empty() {
+        return Ok(());
+    }
+    let fix = format!("to accept that, add {UNDO_REVOCATIONS_FLAG}, and take those away again afterwards.");
+    let mut error = CommandError::new(Exit::Rejected, "", "", &fix);
+    error.report.reasons = undone;
+    Err(MaintenanceError::Explained(error))
 }
 
 pub(super) fn send_backup(

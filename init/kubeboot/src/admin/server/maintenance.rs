@@ -16,7 +16,7 @@ use crate::admin::server::etcd_data::{require_snapshot, restore_snapshot, send_b
 use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::node::{maintain_node, stop_without_var};
 use crate::admin::server::service::Caller;
-use crate::admin::server::{addons, etcd_recovery, fence, reset, settings, upgrade, volumes};
+use crate::admin::server::{addons, etcd_recovery, fence, keys, reset, settings, upgrade, volumes};
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::cluster::maintenance;
 use crate::cluster::own_manifests::ApplyOptions;
@@ -82,6 +82,7 @@ fn dispatch_request(
         }
         MaintenanceRequest::Settings { action } => settings::handle_action(root, &this_node, caller, *action, sink),
         MaintenanceRequest::Volume { action } => volumes::handle_action(root, &this_node, action, sink),
+        MaintenanceRequest::Keys { action } => keys::handle_action(root, &this_node, caller, action, sink),
         MaintenanceRequest::ClusterStatus {} => {
             let status = run_with_keepalives(sink, || gather_cluster_status(root, &this_node));
             Ok(write_json(sink, &status)?)
@@ -136,8 +137,8 @@ fn dispatch_request(
             snapshots.retain(|snapshot| snapshot.name == name);
             Ok(write_json(sink, &snapshots)?)
         }
-        MaintenanceRequest::EtcdRestore { snapshot, discard_newer_data } => {
-            restore_snapshot(root, &this_node, snapshot, *discard_newer_data, sink)
+        MaintenanceRequest::EtcdRestore { snapshot, discard_newer_data, undo_revocations } => {
+            restore_snapshot(root, &this_node, snapshot, (*discard_newer_data, *undo_revocations), sink)
         }
         MaintenanceRequest::EtcdMembers {} => etcd_recovery::write_members(root, &this_node.node, sink),
         MaintenanceRequest::EtcdRecover {} => etcd_recovery::recover_etcd(root, &this_node, sink),

@@ -13,6 +13,7 @@ mod fence;
 mod history;
 mod inspection;
 mod keepalive;
+mod keys;
 mod logs;
 mod maintenance;
 mod node;

@@ -12,6 +12,7 @@ use model::cluster_upgrade::report::ClusterNode;
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::exit::Exit;
 use model::health::HealthCheckResult;
+use model::key_ring::KeyStage;
 use model::newer_data::ReadError;
 use model::release::signature::SignatureError;
 use model::release::{ReleaseKeys, ReleaseReadError};
@@ -28,7 +29,7 @@ use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::service::Caller;
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::etcd;
-use crate::node::ThisNode;
+use crate::node::{ThisNode, key_ring};
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::release_store::ReleaseStore;
 use crate::release::staging::{self, CopyError, IncomingRelease, RangeReader};
@@ -231,6 +232,9 @@ pub(super) fn request_rollback(
         && let Some(holder) = run_with_keepalives(sink, || store::find_lease_holder(root, this_node))
     {
         return Err(refuse(format!("{holder} holds the cluster's upgrade lease"), "add --cluster, or --force."));
+    }
+    if is_committed && !force && matches!(key_ring::read_position(root).stage, KeyStage::Trust | KeyStage::Use) {
+        return Err(refuse(CommandRefusal::ReplacingKeys, "first run kubeboot keys undo --wait, or add --force."));
     }
     let _lock = is_committed.then(|| staging::lock_maintenance(root)).transpose()?;
     // The finish of a minor upgrade may have raised the lowest allowed release while this request waited for the lock.

@@ -2,6 +2,7 @@
 
 use model::certificates::{AdminRole, UnixSeconds};
 use model::exit::{CommandError, Exit};
+use protocol::admin::keys::KeysAction;
 use protocol::admin::maintenance::{MaintenanceRequest, ResetTarget, SettingsAction};
 use protocol::admin::{AbortError, AdminRequest};
 use serde_json::json;
@@ -10,7 +11,7 @@ use crate::admin::server::keepalive::run_with_keepalives;
 use crate::admin::server::programs::Programs;
 use crate::admin::server::service::{AdminService, Caller, MachineAdmin, Permit, Permits};
 use crate::admin::server::worker::AdminLookup;
-use crate::admin::server::{correction, reset};
+use crate::admin::server::{correction, keys, reset};
 use crate::admin::sink::{AnswerSink, write_json};
 use crate::machine::os::read_host_name;
 use crate::machine::volume_folders::list_volume_folders;
@@ -42,6 +43,13 @@ impl WaitingAdmin {
         Some(match request {
             MaintenanceRequest::Settings { action: SettingsAction::Correct { length } } => {
                 correction::correct_settings(root, *length, sink)
+            }
+            MaintenanceRequest::Keys { action: KeysAction::Readmit { identity } } => {
+                let readmitted = keys::readmit_worker(root, &this_node?, identity);
+                let refuse = |error| {
+                    CommandError::new(Exit::Rejected, request.failure_summary(), error, "name a worker.").into()
+                };
+                readmitted.map_err(refuse).and_then(|()| write_json(sink, &json!({})))
             }
             MaintenanceRequest::ResetTarget {} => {
                 let target = ResetTarget {

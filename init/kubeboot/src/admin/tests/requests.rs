@@ -245,7 +245,7 @@ fn user_is_created_bound_and_revoked() {
     assert_eq!(revoked.remaining_bindings, ["clusterrolebinding by-hand"]);
     assert_eq!(revoked.certificate_until, Some(users[0].expires.clone()), "the longest-lived of his certificates");
     let text = revoked.to_text();
-    assert!(text.contains("the API servers refuse the user's certificates") && text.contains("dev"), "{text}");
+    assert!(text.contains("the API servers refuse the user's certificates"), "{text}");
     assert_eq!(bindings().len(), 1);
     let users: Vec<UserListEntry> = cluster.request_json(ADA, &AdminRequest::UserList {});
     assert!(users[0].revoked);

@@ -36,6 +36,7 @@ reader $M "volume", "action": "list"
 reader $M "settings", "action": "get"
 reader $M "settings", "action": "status"
 reader $M "settings", "action": {"diff": {"length": 1}}
+reader $M "keys", "action": "status"
 operator $M "upgrade", "source": {"upload": {"length": 1}}, "options": $OPTIONS, "plan-only": false, "now": 1
 operator $M "rollback", "reboot": false, "force": false
 operator $M "release-verify"
@@ -59,6 +60,12 @@ admin "node-free-name", "name": "one"
 admin $M "steer-upgrade", "command": {"trust-keys": []}
 admin $M "etcd-delete", "snapshot": "manual-1"
 admin $M "etcd-restore", "snapshot": "manual-1"
+admin $M "keys", "action": {"plan": {"keys": ["ca"], "stolen": false}}
+admin $M "keys", "action": {"replace": {"keys": ["ca"], "stolen": false, "hold": null, "timeout": null}}
+admin $M "keys", "action": "undo"
+admin $M "keys", "action": "plan-finish"
+admin $M "keys", "action": {"finish": {"fingerprint": ""}}
+admin $M "keys", "action": {"readmit": {"identity": $IDENTITY}}
 admin $M "etcd-recover"
 admin $M "etcd-rejoin"
 admin $M "backup"
@@ -77,8 +84,10 @@ fn list_rows() -> Vec<(AdminRole, Value)> {
     let user =
         r#"{"name": "eve", "groups": [], "ttl": 60, "role": "view", "namespace": null, "allow-reserved": false}"#;
     let table = TABLE.replace("$M", r#""maintenance", "operation":"#).replace("$KEY", &public_line(BOB, ""));
-    let table =
-        table.replace("$USER", user).replace("$OPTIONS", &json!(model::slots::UpgradeOptions::DEFAULT).to_string());
+    let table = table
+        .replace("$IDENTITY", &json!(protocol::admin::waiting::build_record(&[1; 32])).to_string())
+        .replace("$USER", user)
+        .replace("$OPTIONS", &json!(model::slots::UpgradeOptions::DEFAULT).to_string());
     let parse =
         |(role, fields)| (AdminRole::parse(role).unwrap(), format!(r#"{{"request": {fields}}}"#).parse().unwrap());
     table.lines().filter_map(|line| line.split_once(' ')).map(parse).collect()

@@ -44,14 +44,23 @@ pub(super) fn format_metrics(root: &SystemRoot, status: &Status) -> String {
 fn add_cluster_metrics(metrics: &mut Metrics, root: &SystemRoot, this_node: &ThisNode) {
     let Ok(api) = this_node.api_client(root) else { return };
     if let Ok(state) = store::read_object(&api).map(|object| object.state) {
-        let by_kind = |values: [bool; 2]| {
-            ["release", "settings"].map(|kind| [("kind", kind)]).into_iter().zip(values.map(u64::from))
+        let by_kind = |values: [bool; 3]| {
+            ["release", "settings", "keys"].map(|kind| [("kind", kind)]).into_iter().zip(values.map(u64::from))
         };
-        let running = [state.find_running_rollout().is_some(), state.is_settings_rollout_running()];
-        metrics.add_series("rollout_running", "Whether the cluster takes a release or a revision.", by_kind(running));
+        let running = [
+            state.find_running_rollout().is_some(),
+            state.is_settings_rollout_running(),
+            state.is_replacement_running(),
+        ];
+        metrics.add_series(
+            "rollout_running",
+            "Whether the cluster takes a release, a revision or keys.",
+            by_kind(running),
+        );
         let stopped = [
             state.rollout.as_ref().is_some_and(|it| it.failure.is_some()),
             state.settings.as_ref().is_some_and(|it| it.failure.is_some()) || state.settings_problem.is_some(),
+            state.keys.as_ref().is_some_and(|it| it.failure.is_some()),
         ];
         metrics.add_series(
             "rollout_failed",

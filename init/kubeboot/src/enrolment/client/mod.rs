@@ -32,6 +32,7 @@ use crate::enrolment::channel::{Channel, ChannelError, ChannelTimeouts};
 use crate::enrolment::tls;
 use crate::etcd::MembershipReply;
 use crate::node::execute::EnrolmentResult;
+use crate::node::key_ring;
 use crate::node::keys::{self, Ed25519Key};
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -55,6 +56,7 @@ type DiscoverFn = Box<dyn Fn(&DiscoveryKey) -> Result<DiscoveredControlPlanes, H
 
 /// The client that joins a cluster or renews a node. Holds secrets, so it has no `Debug`.
 pub struct EnrolmentClient {
+    root: SystemRoot,
     credential: Credential,
     node: NodeIdentity,
     release: ReleaseVersion,
@@ -105,6 +107,7 @@ impl EnrolmentClient {
         let discover: DiscoverFn =
             Box::new(move |key| discovery::discover_control_planes(address, key, DISCOVERY_TIMEOUT));
         Ok(EnrolmentClient {
+            root: root.clone(),
             credential,
             node: node.clone(),
             release,
@@ -172,18 +175,30 @@ impl EnrolmentClient {
         }
     }
 
+    /// A node asks for the cluster's identity that it uses, and then for another that it trusts: the cluster may have
+    /// gone on to that, or back, while the node was off. An admin may name one at any time.
+    fn try_all_servers(&self) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
+        self.try_credential(&self.credential).or_else(|errors| {
+            let Credential::NodeKey(cluster) = &self.credential else { return Err(errors) };
+            let other = key_ring::find_other_identity(&self.root, &cluster.id, &cluster.identity_public_key());
+            let Some(other) = other.filter(|_| !join_attempt::is_final(&errors)) else { return Err(errors) };
+            self.try_credential(&Credential::NodeKey(other))
+                .map_err(|later| if join_attempt::is_final(&later) { later } else { errors })
+        })
+    }
+
     /// Asks every known server. If none gives a definite answer and the setting `join` is empty, asks the control
     /// planes on the local network too.
-    fn try_all_servers(&self) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
-        let errors = match self.try_servers(&self.servers) {
+    fn try_credential(&self, credential: &Credential) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
+        let errors = match self.try_servers(credential, &self.servers) {
             Ok(reply) => return Ok(reply),
             Err(errors) => errors,
         };
         if !self.own_settings.settings.join.is_empty() || !errors.iter().all(JoinAttemptError::is_inconclusive) {
             return Err(errors);
         }
-        match self.discover_servers() {
-            Ok(servers) => self.try_servers(&servers),
+        match self.discover_servers(credential) {
+            Ok(servers) => self.try_servers(credential, &servers),
             // For a node, the news is that its known control planes don't answer, not that the search found no others.
             Err(_) if !errors.is_empty() => Err(errors),
             Err(error) => Err(vec![error]),
@@ -191,13 +206,13 @@ impl EnrolmentClient {
     }
 
     /// Searches the local network for control planes.
-    fn discover_servers(&self) -> Result<Vec<ServerAddress>, JoinAttemptError> {
+    fn discover_servers(&self, credential: &Credential) -> Result<Vec<ServerAddress>, JoinAttemptError> {
         systemd::notify_watchdog();
         let not_found = |reason: Option<String>| JoinAttemptError::NoServerDiscovered {
             searched_place: discovery_text::describe_search_scope(self.node.address),
             reason,
         };
-        let key = DiscoveryKey::from_fingerprint(&self.credential.cluster_fingerprint());
+        let key = DiscoveryKey::from_fingerprint(&credential.cluster_fingerprint());
         let mut discovered = (self.discover)(&key).map_err(|reason| not_found(Some(reason.to_string())))?;
         // A node knows its cluster, so answers of other clusters don't matter.
         if let Credential::NodeKey(cluster) = &self.credential
@@ -231,7 +246,11 @@ impl EnrolmentClient {
     }
 
     /// Asks each server at each of its addresses until one admits the machine.
-    fn try_servers(&self, servers: &[ServerAddress]) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
+    fn try_servers(
+        &self,
+        credential: &Credential,
+        servers: &[ServerAddress],
+    ) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
         let mut errors = Vec::new();
         for server in servers.iter().take(MAX_SERVERS) {
             // Each name lookup and each handshake has a time limit, but all of them together may take longer than the
@@ -249,7 +268,7 @@ impl EnrolmentClient {
             };
             for address in addresses {
                 systemd::notify_watchdog();
-                match self.ask_server(&address) {
+                match self.ask_server(credential, &address) {
                     Ok(enrolled) => return Ok(AdmissionReply { server: address.to_string(), enrolled }),
                     Err(error) => errors.push(error),
                 }
@@ -260,8 +279,8 @@ impl EnrolmentClient {
 
     /// Asks one server. The kernel chooses the source, because the node's address may have no route to the server. But
     /// a takeover has to come from that address, so a machine with several asks again from there.
-    fn ask_server(&self, address: &SocketAddr) -> Result<Box<EnrolledNode>, JoinAttemptError> {
-        let first = self.run_handshake(address, None);
+    fn ask_server(&self, credential: &Credential, address: &SocketAddr) -> Result<Box<EnrolledNode>, JoinAttemptError> {
+        let first = self.run_handshake(credential, address, None);
         let Err(JoinAttemptError::HandshakeFailed {
             error: HandshakeError::Rejected { rejection: Rejection::AddressUnproven(_), .. },
             ..
@@ -270,7 +289,7 @@ impl EnrolmentClient {
             return first;
         };
         systemd::notify_watchdog();
-        match self.run_handshake(address, Some(self.node.address)) {
+        match self.run_handshake(credential, address, Some(self.node.address)) {
             Err(JoinAttemptError::Unreachable { .. }) => first,
             second => second,
         }
@@ -279,6 +298,7 @@ impl EnrolmentClient {
     /// Runs one handshake with one server.
     fn run_handshake(
         &self,
+        credential: &Credential,
         address: &SocketAddr,
         source: Option<IpAddr>,
     ) -> Result<Box<EnrolledNode>, JoinAttemptError> {
@@ -299,7 +319,7 @@ impl EnrolmentClient {
         };
         let exporter = channel.exporter();
         let (mut handshake, hello) =
-            JoinHandshake::start(machine, self.credential.clone(), &self.node_key, exporter, random::generate_bytes());
+            JoinHandshake::start(machine, credential.clone(), &self.node_key, exporter, random::generate_bytes());
         handshake.set_statement(self.statement.clone());
         let mut message = Zeroizing::new(hello);
         for _ in 0..MAX_MESSAGES {

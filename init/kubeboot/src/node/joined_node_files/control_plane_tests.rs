@@ -105,6 +105,7 @@ impl BootstrappedCluster {
         };
         let certificates: Vec<String> = checked.into_iter().map(issue).collect();
         let grant = Grant {
+            key_ring: None,
             role: NodeRole::ControlPlane,
             mesh_key: MeshKey::new(2, Zeroizing::new([3; 32])),
             endpoints: vec!["192.0.2.10:6443".parse().unwrap()],

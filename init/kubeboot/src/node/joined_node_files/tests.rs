@@ -61,6 +61,7 @@ impl TestCluster {
         let NodeIdentity { name, address, .. } = spec.node.clone();
         let record = NodeRecord { name, role: NodeRole::Worker, public_key: *key, address };
         let grant = Grant {
+            key_ring: None,
             role: NodeRole::Worker,
             mesh_key: MeshKey::new(2, Zeroizing::new([3; 32])),
             endpoints: vec!["192.0.2.11:6443".parse().unwrap()],

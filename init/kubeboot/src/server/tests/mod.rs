@@ -110,6 +110,7 @@ impl server::ServerBackend for TestBackend {
         let certificates: Vec<String> = certificates.iter().map(issue).collect();
         let wanted = [CertificateAuthority::Cluster, CertificateAuthority::KubeletServing];
         Ok(Grant {
+            key_ring: None,
             role: admission.node.role,
             mesh_key: MeshKey::new(1, Zeroizing::new([7; 32])),
             endpoints: vec!["192.0.2.10:6443".parse().unwrap()],

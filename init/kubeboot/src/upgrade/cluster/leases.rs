@@ -34,8 +34,8 @@ const MAX_CORRECTIONS: usize = 8;
 pub struct LeaseController {
     /// The Nodes as they were last read, by name.
     nodes: BTreeMap<String, ClusterNode>,
-    /// What they were listed for: the number and the phase of a release's rollout, and the number of a revision's.
-    rollout: (Option<(u64, RolloutPhase)>, Option<u64>),
+    /// What they were listed for: the number and the phase of a release's rollout, and the numbers of the others.
+    rollout: (Option<(u64, RolloutPhase)>, Option<u64>, Option<u64>),
     listed_count: usize,
 }
 
@@ -68,7 +68,11 @@ impl LeaseController {
 
     fn read_nodes(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<Vec<ClusterNode>, HostError> {
         let rollout = object.state.rollout.as_ref().map(|rollout| (rollout.number, rollout.phase));
-        let rollout = (rollout, object.state.settings.as_ref().map(|settings| settings.number));
+        let rollout = (
+            rollout,
+            object.state.settings.as_ref().map(|settings| settings.number),
+            object.state.keys.as_ref().map(|keys| keys.number),
+        );
         let has_few_leases = object.parse_config().is_ok_and(|config| config.max_unavailable <= MAX_SINGLE_READS);
         let may_remember = rollout == self.rollout && has_few_leases && self.nodes.len() > PAGE_LENGTH;
         if !may_remember || !self.read_next_holders(api, object)? {

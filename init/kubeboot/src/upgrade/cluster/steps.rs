@@ -66,7 +66,9 @@ pub fn begin_step(root: &SystemRoot, rollout: &Rollout, lease: &UpgradeLease) ->
         NodeStep::Finish => request_minor_step(root, &this_node, rollout, lease, MinorStep::Finished),
         NodeStep::UpgradeKubelet => request_minor_step(root, &this_node, rollout, lease, MinorStep::Complete),
         NodeStep::RollBack => roll_back(root, &this_node, rollout),
-        NodeStep::Configure => Err(refuse_step("the lease is not for a release")),
+        NodeStep::Configure | NodeStep::ChangeKeys | NodeStep::RewriteSecrets => {
+            Err(refuse_step("the lease is not for a release"))
+        }
     };
     drop(lock);
     wake_supervisor(root);

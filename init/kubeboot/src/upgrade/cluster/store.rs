@@ -60,19 +60,27 @@ pub fn list_nodes(api: &ApiClient, label: &str) -> Result<Vec<ClusterNode>, Host
 pub fn complete_nodes(
     api: &ApiClient,
     object: &UpgradeObject,
+    nodes: Vec<ClusterNode>,
+) -> Result<Vec<ClusterNode>, HostError> {
+    let state = &object.state;
+    let needs_all = state.rollout.as_ref().is_some_and(Rollout::needs_every_control_plane)
+        || state.find_open_replacement().is_some();
+    if needs_all { add_recorded_control_planes(api, nodes) } else { Ok(nodes) }
+}
+
+pub fn add_recorded_control_planes(
+    api: &ApiClient,
     mut nodes: Vec<ClusterNode>,
 ) -> Result<Vec<ClusterNode>, HostError> {
-    if object.state.rollout.as_ref().is_some_and(Rollout::needs_every_control_plane) {
-        let role = format_role(NodeRole::ControlPlane);
-        let path = format!("{CONFIG_MAPS_PATH}?labelSelector={KIND_LABEL}%3D{NODE_KIND},{ROLE_LABEL}%3D{role}");
-        let objects = match api.list(&path) {
-            // A worker may not read records. It only shows the rollout, and can't change it.
-            Err(error) if error.status() == Some(403) => Vec::new(),
-            result => result.context("can't list the records of the control planes")?,
-        };
-        let records = objects.iter().filter_map(|object| NodeObject::from_json(object).ok());
-        add_control_planes(&mut nodes, records.filter(|it| it.enrolled).map(|it| it.record.name).collect());
-    }
+    let role = format_role(NodeRole::ControlPlane);
+    let path = format!("{CONFIG_MAPS_PATH}?labelSelector={KIND_LABEL}%3D{NODE_KIND},{ROLE_LABEL}%3D{role}");
+    let objects = match api.list(&path) {
+        // A worker may not read records. It only shows the rollout, and can't change it.
+        Err(error) if error.status() == Some(403) => Vec::new(),
+        result => result.context("can't list the records of the control planes")?,
+    };
+    let records = objects.iter().filter_map(|object| NodeObject::from_json(object).ok());
+    add_control_planes(&mut nodes, records.filter(|it| it.enrolled).map(|it| it.record.name).collect());
     Ok(nodes)
 }
 

@@ -1,8 +1,10 @@
 //! Which nodes take the revision next, and what their answers mean.
 
+use std::collections::BTreeMap;
+
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::UpgradeConfig;
-use crate::cluster_upgrade::order::{NodeStanding, NodeStep, WaitReason, check_holders};
+use crate::cluster_upgrade::order::{NodeStanding, NodeStep, RolloutKind, WaitReason, check_holders};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
 use crate::cluster_upgrade::settings::marks::NodeMarks;
 use crate::cluster_upgrade::settings::{SettingsReport, SettingsRollout};
@@ -101,18 +103,21 @@ impl SettingsRollout {
         self.failure.get_or_insert_with(|| NodeFailure { node: node.name.clone(), reason: reason.clone() });
         Some(format!("failed, so no other node begins: {reason}"))
     }
+}
 
-    /// Checks that the other control planes can do without `next`. One that is down already costs nothing more.
-    fn check_control_planes(&self, next: &ClusterNode, others: &[&ClusterNode]) -> Result<(), WaitReason> {
-        let counts = |node: &&&ClusterNode| {
-            next.is_ready && (next.is_control_plane || !self.overridden.contains_key(&node.name))
-        };
-        others.iter().filter(counts).try_for_each(|node| match &node.report {
-            _ if !node.is_ready => Err(WaitReason::ControlPlaneAway(node.name.clone())),
-            Some(report) if report.is_settled => Ok(()),
-            _ => Err(WaitReason::ControlPlaneBusy(node.name.clone())),
-        })
-    }
+/// Checks that the other control planes can do without `next`. One that is down already costs nothing more.
+pub(in crate::cluster_upgrade) fn check_control_planes(
+    overridden: &BTreeMap<String, String>,
+    next: &ClusterNode,
+    others: &[&ClusterNode],
+) -> Result<(), WaitReason> {
+    let counts =
+        |node: &&&ClusterNode| next.is_ready && (next.is_control_plane || !overridden.contains_key(&node.name));
+    others.iter().filter(counts).try_for_each(|node| match &node.report {
+        _ if !node.is_ready => Err(WaitReason::ControlPlaneAway(node.name.clone())),
+        Some(report) if report.is_settled => Ok(()),
+        _ => Err(WaitReason::ControlPlaneBusy(node.name.clone())),
+    })
 }
 
 /// Returns the nodes that may get a lease now.
@@ -138,11 +143,12 @@ pub(super) fn choose_next_nodes<'a>(
         () if config.is_paused => return Err(WaitReason::Paused),
         () if rollout.is_unattended && !config.is_window_open(now) => return Err(WaitReason::WindowClosed),
         () if state.has_release_lease() => return Err(WaitReason::ReleaseFirst),
+        () if state.has_lease(RolloutKind::Keys) => return Err(WaitReason::OtherRollout),
         () => {}
     }
     let (holders, others): (Vec<_>, Vec<_>) =
         nodes.iter().filter(|node| node.is_control_plane).partition(|node| holds_lease(node));
-    rollout.check_control_planes(next, &others)?;
+    check_control_planes(&rollout.overridden, next, &others)?;
     let is_proven = |node: &ClusterNode| !node.is_control_plane && rollout.proven.contains(&rollout.find_digest(node));
     let is_alone = !is_proven(next) || !holders.is_empty();
     let limit = if is_alone { 1 } else { config.max_unavailable }.saturating_sub(state.leases.len());

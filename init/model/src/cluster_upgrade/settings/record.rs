@@ -1,8 +1,11 @@
 //! What a node stores about the cluster's settings.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_upgrade::report::StepProgress;
+use crate::key_ring::{KeyStage, Replacement};
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::release::manifest::Digest;
@@ -67,6 +70,9 @@ pub enum ChangeKind {
     Boot,
     /// An admin wants the overlay back in place of this one, without a trial.
     Return(Overlay),
+    /// The running node tries a stage of a replacement of keys, and keeps its overlay. A control plane that lacks the new
+    /// keys asks the sources.
+    Keys { replacement: Replacement, stage: KeyStage, sources: Vec<IpAddr> },
 }
 
 impl Default for RevisionRecord {
@@ -112,7 +118,12 @@ impl RevisionRecord {
 
     /// Returns the sentences for `kubeboot status`. They need no API server.
     pub fn describe_state(&self, request: Option<ChangeRequest>) -> Vec<String> {
-        let activity = request.and_then(|it| it.activity).map(|it| format!("This node's settings change: {it}"));
+        let subject = if matches!(request, Some(ChangeRequest { kind: ChangeKind::Keys { .. }, .. })) {
+            "keys"
+        } else {
+            "settings"
+        };
+        let activity = request.and_then(|it| it.activity).map(|it| format!("This node's {subject} change: {it}"));
         let rejection = self.rejected.first().map(|(_, reason)| format!("This node has left its settings: {reason}"));
         let pending = self.pending.as_ref().map(|it| format!("This node waits for a reboot: {}", it.keys.join(", ")));
         [activity, rejection, pending].into_iter().flatten().collect()

@@ -19,6 +19,8 @@ pub(super) const STARTUP_FILES: &[&str] = &[
     "/etc/kubernetes/pki/ca.crt",
     "/etc/kubernetes/pki/etcd/ca.crt",
     "/etc/kubernetes/pki/kubelet-serving-ca.crt",
+    "/etc/kubernetes/pki/front-proxy-ca.crt",
+    paths::ENCRYPTION_CONFIG,
 ];
 
 pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {

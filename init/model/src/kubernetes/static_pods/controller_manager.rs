@@ -5,6 +5,7 @@ use crate::certificates::DAY;
 use crate::kubernetes::RenderContext;
 use crate::kubernetes::kubelet::VOLUME_PLUGIN_DIR;
 use crate::kubernetes::static_pods::{Mount, Probes, StaticPod, list_controller_flags};
+use crate::paths;
 use crate::settings::join_with_commas;
 
 pub(super) const NAME: &str = "kube-controller-manager";
@@ -18,8 +19,8 @@ const KUBECONFIG: &str = "/etc/kubernetes/controller-manager.conf";
 /// depends on it.
 pub const NODE_MONITOR_GRACE_SECONDS: u32 = 50;
 
-/// Files that the controller-manager reads only when it starts.
-pub(super) const STARTUP_FILES: &[&str] = &[KUBECONFIG];
+/// Files that the controller-manager reads only when it starts. The public key stands for the private one.
+pub(super) const STARTUP_FILES: &[&str] = &[KUBECONFIG, "/etc/kubernetes/pki/sa.pub"];
 
 pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
     let mut mounts = vec![
@@ -46,6 +47,8 @@ pub(super) fn build_pod(context: &RenderContext<'_>) -> StaticPod {
 fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
     let pki = |file: &str| format!("/etc/kubernetes/pki/{file}");
     let cluster = &context.settings.cluster;
+    // The signer refuses a file with several certificates.
+    let signing_certificate = if context.has_signing_ca { paths::SIGNING_CA } else { paths::CLUSTER_CA };
     vec![
         ("allocate-node-cidrs", "true".to_owned()),
         ("client-ca-file", pki("ca.crt")),
@@ -55,7 +58,7 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         // This CA signs only the certificates of users. kubeboot issues those of nodes. Without a CA for kubelet
         // certificates nobody can have one signed here, even with an approval.
         ("cluster-signing-duration", format!("{}h", 7 * DAY / 3600)),
-        ("cluster-signing-kube-apiserver-client-cert-file", pki("ca.crt")),
+        ("cluster-signing-kube-apiserver-client-cert-file", signing_certificate.to_owned()),
         ("cluster-signing-kube-apiserver-client-key-file", pki("ca.key")),
         // This controller would approve kubelet certificates without checking the names in them.
         ("controllers", "*,-certificatesigningrequest-approving-controller".to_owned()),

@@ -6,6 +6,7 @@ use model::certificates::CertificateAuthority;
 use model::certificates::shared_keys::{HeldKey, SharedKey};
 use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder, decode_role, encode_role};
+use model::key_ring;
 use model::records::ApiEndpoints;
 use model::token::NodeRole;
 use zeroize::Zeroizing;
@@ -30,7 +31,8 @@ pub(super) const MAX_GRANT_LENGTH: usize = 1
     + (1 + CertificateAuthority::ALL.len() * (1 + 2 + MAX_CERTIFICATE_LENGTH))
     + 4 * (2 + MAX_CERTIFICATE_LENGTH)
     + (1 + SharedKey::ALL.len() * (1 + 2 + MAX_SECRET_LENGTH))
-    + NodeStatement::MAX_LENGTH;
+    + (1 + NodeStatement::MAX_LENGTH)
+    + (2 + key_ring::MAX_LENGTH);
 
 /// The number that stands for a shared key in a grant.
 fn encode_shared_key(key: SharedKey) -> u8 {
@@ -73,6 +75,9 @@ pub struct Grant {
     /// For a worker the cluster's statement about it, which it shows to admins. `None` if the client's protocol
     /// version is older than [`crate::enrolment::message::FIRST_VERSION_WITH_STATEMENTS`].
     pub statement: Option<NodeStatement>,
+    /// Once the cluster has begun to replace keys: for a control plane a [`key_ring::KeyRing`], for a worker its
+    /// [`key_ring::WorkerKeys`]. JSON.
+    pub key_ring: Option<Zeroizing<Vec<u8>>>,
 }
 
 impl Grant {
@@ -111,7 +116,18 @@ impl Grant {
             to.byte(encode_shared_key(*key));
             to.bytes("key", MAX_SECRET_LENGTH, secret)?;
         }
-        self.statement.as_ref().map_or(Ok(()), |statement| statement.write(to))
+        self.statement.as_ref().filter(|_| self.key_ring.is_none()).map_or(Ok(()), |statement| statement.write(to))?;
+        let Some(ring) = &self.key_ring else { return Ok(()) };
+        to.byte(self.statement.is_some().into());
+        self.statement.as_ref().map_or(Ok(()), |statement| statement.write(to))?;
+        to.bytes("key ring", key_ring::MAX_LENGTH, ring)
+    }
+
+    pub(super) fn read_with_key_ring(from: &mut Decoder<'_>) -> Result<Self, DecodeError> {
+        let grant = Grant::read(from, false)?;
+        let statement = from.flag("statement")?.then(|| NodeStatement::read(from)).transpose()?;
+        let key_ring = Some(Zeroizing::new(from.bytes("key ring", key_ring::MAX_LENGTH)?.to_vec()));
+        Ok(Grant { statement, key_ring, ..grant })
     }
 
     /// Reads a grant. `has_statement` says whether it ends with a statement.
@@ -132,7 +148,7 @@ impl Grant {
         }
         let secrets = read_secrets(from)?;
         let statement = if has_statement { Some(NodeStatement::read(from)?) } else { None };
-        Ok(Grant { role, mesh_key, endpoints, settings, authorities, certificates, secrets, statement })
+        Ok(Grant { role, mesh_key, endpoints, settings, authorities, certificates, secrets, statement, key_ring: None })
     }
 }
 

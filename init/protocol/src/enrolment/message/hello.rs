@@ -24,6 +24,8 @@ pub const FIRST_VERSION_WITH_WEBHOOKS: u8 = 4;
 
 /// The first version of the protocol in which a machine is told who has the name or the address that it asks for.
 pub const FIRST_VERSION_WITH_OWNERS: u8 = 5;
+/// The first version of the protocol in which a grant says how far a replacement of the cluster's keys is.
+pub const FIRST_VERSION_WITH_KEY_RINGS: u8 = 6;
 
 /// A range of protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +38,7 @@ pub struct ProtocolVersions {
 
 impl ProtocolVersions {
     /// The versions that this release supports.
-    pub const SUPPORTED: ProtocolVersions = ProtocolVersions { oldest: 1, newest: FIRST_VERSION_WITH_OWNERS };
+    pub const SUPPORTED: ProtocolVersions = ProtocolVersions { oldest: 1, newest: FIRST_VERSION_WITH_KEY_RINGS };
     /// The versions that a worker supports as a server. An older client does not know the worker's proof.
     pub const SUPPORTED_BY_WORKERS: ProtocolVersions =
         ProtocolVersions { oldest: FIRST_VERSION_WITH_STATEMENTS, newest: FIRST_VERSION_WITH_STATEMENTS };

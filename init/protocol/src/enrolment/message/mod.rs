@@ -10,8 +10,9 @@ mod request;
 
 pub use grant::Grant;
 pub use hello::{
-    ClusterIdentity, ConnectionPurpose, FIRST_VERSION_WITH_OWNERS, FIRST_VERSION_WITH_RETURNS,
-    FIRST_VERSION_WITH_STATEMENTS, FIRST_VERSION_WITH_WEBHOOKS, Hello, ProtocolVersions, ServerProof, WorkerProof,
+    ClusterIdentity, ConnectionPurpose, FIRST_VERSION_WITH_KEY_RINGS, FIRST_VERSION_WITH_OWNERS,
+    FIRST_VERSION_WITH_RETURNS, FIRST_VERSION_WITH_STATEMENTS, FIRST_VERSION_WITH_WEBHOOKS, Hello, ProtocolVersions,
+    ServerProof, WorkerProof,
 };
 use model::cluster_records::statement::NodeStatement;
 use model::codec::{DecodeError, Decoder, Encoder};
@@ -37,6 +38,8 @@ const MAX_SSH_FIELD_LENGTH: usize = 1047;
 const ADMIN_PROOF_KIND: u8 = 4;
 /// The kind of a grant with a statement.
 const GRANT_WITH_STATEMENT_KIND: u8 = 9;
+/// The kind of a grant that ends with a key ring. A worker's has a statement before it.
+const GRANT_WITH_KEY_RING_KIND: u8 = 10;
 
 /// A message of the protocol.
 pub enum Message {
@@ -126,6 +129,7 @@ impl Message {
             Message::ServerProof(_) => (2, max_length::SERVER_PROOF),
             Message::Request(_) => (3, max_length::REQUEST),
             Message::AdminProof(_) => (ADMIN_PROOF_KIND, max_length::ADMIN_PROOF),
+            Message::Grant(grant) if grant.key_ring.is_some() => (GRANT_WITH_KEY_RING_KIND, max_length::GRANT),
             Message::Grant(grant) if grant.statement.is_some() => (GRANT_WITH_STATEMENT_KIND, max_length::GRANT),
             Message::Grant(_) => (5, max_length::GRANT),
             Message::Admitted => (6, HEADER_LENGTH),
@@ -164,6 +168,7 @@ impl Message {
             7 => Message::Rejection(Rejection::read(&mut from)?),
             8 => Message::WorkerProof(WorkerProof::read(&mut from)?),
             GRANT_WITH_STATEMENT_KIND => Message::Grant(Grant::read(&mut from, true)?),
+            GRANT_WITH_KEY_RING_KIND => Message::Grant(Grant::read_with_key_ring(&mut from)?),
             value => return Err(DecodeError::UnknownValue { field: "kind", value }),
         };
         from.finish()?;

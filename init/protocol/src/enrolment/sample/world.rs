@@ -248,6 +248,7 @@ impl World {
         };
         let keys = SharedKey::ALL.into_iter().map(|key| (key, Zeroizing::new(format!("{key:?}").into_bytes())));
         Grant {
+            key_ring: None,
             role,
             mesh_key: MeshKey::new(1, Zeroizing::new(bytes("mesh"))),
             endpoints: vec!["192.0.2.10:6443".parse().unwrap()],

@@ -398,7 +398,7 @@ fn protocol_version_downgrade_is_rejected() {
     );
     // Without a common version the server rejects the client. A proof that claims another version is not accepted
     // either.
-    let later = ProtocolVersions { oldest: 6, newest: 7 };
+    let later = ProtocolVersions { oldest: 7, newest: 8 };
     let result = run(&mut world, (later, ProtocolVersions::SUPPORTED), &mut deliver_unchanged);
     assert_eq!(
         result.error(),

@@ -178,6 +178,7 @@ fn any_grant(size: usize) -> impl Strategy<Value = Vec<u8>> {
         .prop_map(|(role, mesh_key, endpoints, settings, authorities, texts, keys, secret, statement)| {
             let [authority, certificates @ ..] = texts;
             encode_and_check(&Message::Grant(Grant {
+                key_ring: None,
                 role,
                 mesh_key: MeshKey::new(mesh_key.0, Zeroizing::new(mesh_key.1)),
                 endpoints,
@@ -271,6 +272,7 @@ proptest! {
 fn build_largest_grant() -> Grant {
     let text = |size: usize| "x".repeat(size);
     Grant {
+        key_ring: Some(vec![0; model::key_ring::MAX_LENGTH].into()),
         role: NodeRole::ControlPlane,
         mesh_key: MeshKey::new(1, Zeroizing::new(bytes("mesh"))),
         endpoints: vec!["[2001:db8::1]:6443".parse().unwrap(); 16],

@@ -4,6 +4,7 @@ mod admins;
 mod attacks;
 mod decision_table;
 mod exchanges;
+mod identities;
 mod messages;
 mod takeover;
 mod texts;

@@ -312,7 +312,7 @@ fn admin_signature_is_valid_for_one_server_role_only() {
 #[test]
 fn proof_without_a_usable_protocol_version_is_rejected() {
     let mut world = World::new();
-    let (version_1, later) = (ProtocolVersions { oldest: 1, newest: 1 }, ProtocolVersions { oldest: 6, newest: 7 });
+    let (version_1, later) = (ProtocolVersions { oldest: 1, newest: 1 }, ProtocolVersions { oldest: 7, newest: 8 });
     let (identity, (_, hello)) = (world.identity(), start_admin(&world, "tls"));
     let mut server = ServerHandshake::new(world.server_context(bytes("tls")), &identity);
     let server_proof = world.run_server(&mut server, ServerEvent::Message(&hello)).sent.remove(0);

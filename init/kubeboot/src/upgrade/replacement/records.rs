@@ -1,0 +1,46 @@
+//! Keeps the control planes' records in step with their node keys, which change with the cluster's identity: a control
+//! plane's node key gets every other key by enrolment.
+
+use model::certificates::shared_keys::SharedKey;
+use model::cluster_records::objects::NodeObject;
+use model::token::NodeRole;
+
+use crate::enrolment::store::EnrolmentStore;
+use crate::node::{ThisNode, key_ring};
+use crate::sys::clock;
+use crate::sys::error::HostError;
+use crate::sys::root::SystemRoot;
+
+fn list_control_planes(store: &EnrolmentStore) -> Result<impl Iterator<Item = NodeObject>, HostError> {
+    Ok(store.list_nodes(&mut Vec::new())?.into_iter().filter(|node| node.record.role == NodeRole::ControlPlane))
+}
+
+/// Records this machine's new node key. After a restore, it also takes back the node keys that the snapshot has revived.
+pub fn repair_records(root: &SystemRoot, this_node: &ThisNode, store: &EnrolmentStore) -> Result<(), HostError> {
+    let (ring, now) = (key_ring::read_ring(root)?, clock::unix_seconds());
+    if let Some(former) = ring.local.former_node_key
+        && let Some(record) = store.find_node(&this_node.node.name)?.filter(|it| it.record.public_key == former)
+    {
+        store.replace_node_key(&record, key_ring::read_node_key(root)?, now)?;
+    }
+    let is_due = ring.local.has_restored_data && !ring.node_keys.is_empty();
+    let Some(&replaced_at) = ring.replaced_at.get(&SharedKey::Identity).filter(|_| is_due) else { return Ok(()) };
+    for node in list_control_planes(store)?.filter(|node| node.admitted_at <= replaced_at) {
+        let own_key = (node.record.name == this_node.node.name).then(|| key_ring::read_node_key(root)).transpose()?;
+        match own_key.or(ring.node_keys.get(&node.record.name).copied()) {
+            Some(key) if key == node.record.public_key => {}
+            Some(key) => store.replace_node_key(&node, key, now)?,
+            None => store.record_removal(&node.record, now)?,
+        }
+    }
+    Ok(())
+}
+
+/// Notes the control planes' node keys once all of them are new.
+pub(super) fn remember_node_keys(root: &SystemRoot, store: &EnrolmentStore) -> Result<(), HostError> {
+    let node_keys = list_control_planes(store)?.map(|node| (node.record.name, node.record.public_key)).collect();
+    key_ring::update_ring(root, |ring| {
+        ring.node_keys = node_keys;
+        Ok(())
+    })
+}

@@ -1,0 +1,152 @@
+//! Begins the step that this node's lease names, and does what follows from a stage once the node has reached it.
+
+use std::sync::Arc;
+
+use model::api_objects::ObjectMeta;
+use model::certificates::CertificateAuthority;
+use model::cluster_upgrade::order::NodeStep;
+use model::cluster_upgrade::replacement::KeyRollout;
+use model::cluster_upgrade::report::StepProgress;
+use model::cluster_upgrade::settings::record::{Attempt, ChangeKind, ChangeRequest};
+use model::cluster_upgrade::{UpgradeLease, UpgradeState};
+use model::key_ring::{KeyPosition, KeyStage};
+use serde_json::json;
+use tracing::info;
+
+use crate::api_client::{ApiClient, RenewableApiClient, not_found_to_none};
+use crate::enrolment::issue::read_public_file;
+use crate::enrolment::store::EnrolmentStore;
+use crate::node::{ThisNode, key_ring, revision};
+use crate::release::slot_table;
+use crate::sys::clock;
+use crate::sys::error::{Context, HostError};
+use crate::sys::root::SystemRoot;
+use crate::upgrade::replacement::records;
+use crate::upgrade::settings::requests;
+use crate::upgrade::supervisor_channel::read_release_status;
+
+/// Where extension API servers and the scheduler look up whose client certificates they accept.
+const EXTENSION_AUTHENTICATION_PATH: &str =
+    "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
+
+/// Returns how far the step of this lease is, or none if the node has yet to begin it. A step that a power cut has
+/// interrupted begins again, because the boot has completed its files.
+pub fn judge_step(root: &SystemRoot, lease: &UpgradeLease) -> Result<Option<StepProgress>, HostError> {
+    if revision::read_request(root).is_some() {
+        return requests::judge_step(root, lease);
+    }
+    Ok(revision::read_record(root)?.attempt.filter(|it| it.lease == Some(lease.number)).and_then(|it| it.outcome))
+}
+
+pub fn begin_step(
+    root: &SystemRoot,
+    api: &ApiClient,
+    rollout: &KeyRollout,
+    lease: &UpgradeLease,
+) -> Result<(), HostError> {
+    let overlay = revision::read_record(root)?.overlay;
+    let outcome = match lease.step {
+        _ if lease.number < rollout.number => StepProgress::Failed("the replacement is undone".to_owned()),
+        NodeStep::RewriteSecrets => rewrite_secrets(api).map(|()| StepProgress::Done)?,
+        _ if rollout.is_reached_by(key_ring::read_applied_position(root)) => StepProgress::Done,
+        _ => {
+            let (replacement, sources) = (rollout.replacement.clone(), lease.sources.clone());
+            let kind = ChangeKind::Keys { replacement, stage: rollout.target, sources };
+            let request = ChangeRequest { kind, overlay, options: rollout.options, activity: None };
+            return requests::request_change(root, Some(lease.number), &request);
+        }
+    };
+    let attempt = Attempt { lease: Some(lease.number), digest: overlay.digest, outcome: Some(outcome) };
+    revision::update_record(root, |record| record.attempt = Some(attempt))
+}
+
+/// The API server stores an object again if it finds it under another key than its first, even for an empty patch. So no
+/// Secret's contents travel, and no other writer causes a conflict.
+fn rewrite_secrets(api: &ApiClient) -> Result<(), HostError> {
+    let secrets = api.collect_metadata("/api/v1/secrets", |_| true)?;
+    for ObjectMeta { namespace, name, .. } in &secrets {
+        let written = api.merge_patch(&format!("/api/v1/namespaces/{namespace}/secrets/{name}"), &json!({}));
+        not_found_to_none(written).context(format!("the Secret {namespace}/{name} can't be written anew"))?;
+    }
+    info!("{} Secrets are encrypted with the key that is in use", secrets.len());
+    Ok(())
+}
+
+/// Does what follows from the stage with which the node runs. It can be repeated.
+pub fn settle_stage(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &Arc<ApiClient>,
+    state: &UpgradeState,
+    applied: KeyPosition,
+) -> Result<(), HostError> {
+    let rollout = state.keys.as_ref().filter(|it| Some(it.replacement.digest) == key_ring::read_position(root).digest);
+    if this_node.is_control_plane() && applied.digest.or(rollout.map(|it| it.replacement.digest)).is_some() {
+        settle_control_plane(root, this_node, api, rollout, applied)?;
+    }
+    let Some(lowest) = rollout.and_then(|it| it.lowest_release).filter(|_| applied.stage == KeyStage::Drop) else {
+        return Ok(());
+    };
+    // A machine that has joined with an older release must keep a release to run, also after a failed upgrade.
+    let status = read_release_status(root)?;
+    if status.is_settled()
+        && status.active.effective_version().is_ok_and(|own| own >= lowest)
+        && status.table.lowest_allowed < Some(lowest)
+    {
+        slot_table::update_slots(root, |slots| {
+            slots.raise_lowest_allowed(lowest);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn settle_control_plane(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    api: &Arc<ApiClient>,
+    rollout: Option<&KeyRollout>,
+    applied: KeyPosition,
+) -> Result<(), HostError> {
+    let (ring, store) =
+        (key_ring::read_ring(root)?, EnrolmentStore::new(Arc::new(RenewableApiClient::new(api.clone()))));
+    records::repair_records(root, this_node, &store)?;
+    let has_left_keys = match ring.stage {
+        KeyStage::Old => rollout.is_some_and(|it| it.is_undoing && it.is_reached_by(applied)),
+        KeyStage::Drop => ring.position() == applied,
+        KeyStage::Trust | KeyStage::Use => false,
+    };
+    if has_left_keys || ring.local.has_restored_data {
+        withdraw_authorities(root, api)?;
+    }
+    if has_left_keys && ring.is_open() {
+        key_ring::update_ring(root, |ring| {
+            ring.retire(clock::unix_seconds());
+            Ok(())
+        })?;
+    }
+    if ring.local.has_restored_data {
+        if ring.has_retired_encryption_keys() {
+            rewrite_secrets(api)?;
+        }
+        key_ring::update_ring(root, |ring| Ok(std::mem::take(&mut ring.local.has_restored_data)))?;
+    } else if ring.stage == KeyStage::Drop
+        && ring.find_new_identity().is_some()
+        && ring.node_keys.is_empty()
+        && rollout.is_some_and(KeyRollout::has_ended)
+    {
+        records::remember_node_keys(root, &store)?;
+    }
+    Ok(())
+}
+
+/// The API servers only ever add to this ConfigMap. One that still trusts another authority adds it again, so the last
+/// control plane's change stays.
+fn withdraw_authorities(root: &SystemRoot, api: &ApiClient) -> Result<(), HostError> {
+    let read = |authority: CertificateAuthority| read_public_file(root, authority.certificate_path());
+    let data = json!({
+        "client-ca-file": read(CertificateAuthority::Cluster)?,
+        "requestheader-client-ca-file": read(CertificateAuthority::FrontProxy)?,
+    });
+    Ok(not_found_to_none(api.merge_patch(EXTENSION_AUTHENTICATION_PATH, &json!({"data": data}))).map(drop)?)
+}

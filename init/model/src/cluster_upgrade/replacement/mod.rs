@@ -1,0 +1,251 @@
+//! The rollout that replaces the cluster's keys (`docs/keys.md`): the leases, reports and commands of a release. Every
+//! node reaches one [`KeyStage`] before any goes on to the next.
+
+pub mod order;
+pub mod plan;
+pub mod view;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::certificates::shared_keys::SharedKey;
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::order::{NodeStanding, RolloutKind};
+use crate::cluster_upgrade::report::ClusterNode;
+use crate::cluster_upgrade::{NodeFailure, UpgradeState};
+use crate::key_ring::{KeyPosition, KeyStage, Replacement};
+use crate::release::ReleaseVersion;
+use crate::slots::minor::MinorStep;
+use crate::slots::{LaterFields, UpgradeOptions};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct KeyRollout {
+    pub replacement: Replacement,
+    /// The stage to which the nodes go now.
+    pub target: KeyStage,
+    /// The number of the event that set the target.
+    pub number: u64,
+    pub options: UpgradeOptions,
+    pub is_undoing: bool,
+    /// Whether Secrets may be encrypted with another key than the target uses.
+    pub needs_rewrite: bool,
+    /// Whether nothing more happens without an admin, except that nodes catch up.
+    pub is_idle: bool,
+    /// Since when new pods know the new authority.
+    pub trusted_since: Option<UnixSeconds>,
+    /// The release that the last step makes the lowest allowed one.
+    pub lowest_release: Option<ReleaseVersion>,
+    pub has_canary_passed: bool,
+    pub failure: Option<NodeFailure>,
+    pub overridden: BTreeMap<String, String>,
+    #[serde(flatten)]
+    later_fields: LaterFields,
+}
+
+/// A node's report about its keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct KeysReport {
+    /// With what its programs run.
+    pub position: KeyPosition,
+    /// Whether it has done all that follows from that stage.
+    pub is_settled: bool,
+}
+
+/// Why a command about keys changes nothing. Each names its fix.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum KeyRefusal {
+    #[error("another replacement has not ended. Fix: kubeboot keys finish, or kubeboot keys undo")]
+    UnderWay,
+    #[error("no replacement is under way. Fix: see kubeboot keys status")]
+    NotUnderWay,
+    #[error(
+        "the last step has begun, and can't be undone. Fix, to have other keys: kubeboot keys replace, after its end"
+    )]
+    Dropping,
+    #[error("not every node uses the new keys yet. Fix: see kubeboot keys status --wait")]
+    NotReadyToFinish,
+    #[error(
+        "the release of {0} is too old to replace keys. Fix: kubeboot upgrade RELEASE --cluster, or if that machine is \
+         lost: kubeboot node remove {0}"
+    )]
+    ReleaseTooOld(String),
+    #[error(
+        "the control plane {0} is not Ready, and it must take every step. Fix: start it, or if it is lost or stolen: \
+         kubeboot node remove {0} --without-drain"
+    )]
+    ControlPlaneAway(String),
+    #[error("{0} is being upgraded. Fix: let that upgrade end or finish it, see kubeboot upgrade status")]
+    Upgrading(String),
+}
+
+impl KeyRollout {
+    fn new(replacement: Replacement, target: KeyStage, number: u64, options: UpgradeOptions) -> Self {
+        KeyRollout {
+            needs_rewrite: target == KeyStage::Use && replacement.keys.contains(&SharedKey::Encryption),
+            replacement,
+            target,
+            number,
+            options,
+            is_undoing: false,
+            is_idle: false,
+            trusted_since: None,
+            lowest_release: None,
+            has_canary_passed: false,
+            failure: None,
+            overridden: BTreeMap::new(),
+            later_fields: LaterFields::new(),
+        }
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.is_idle && matches!(self.target, KeyStage::Old | KeyStage::Drop)
+    }
+
+    pub fn awaits_finish(&self) -> bool {
+        self.is_idle && self.target == KeyStage::Use
+    }
+
+    /// Whether a node whose programs run with this has nothing to do for the target.
+    pub fn is_reached_by(&self, position: KeyPosition) -> bool {
+        match position.digest == Some(self.replacement.digest) {
+            // A restore may bring back an earlier target, and no node returns from the last stage.
+            true => position.stage == self.target || position.stage == KeyStage::Drop,
+            false => self.target == KeyStage::Old,
+        }
+    }
+
+    fn aim_at(&mut self, target: KeyStage, number: u64) {
+        // Only these two stages follow one that may have encrypted with the other key.
+        let changes_key =
+            matches!((self.target, target), (KeyStage::Trust, KeyStage::Use) | (KeyStage::Use, KeyStage::Trust));
+        self.needs_rewrite = changes_key && self.replacement.keys.contains(&SharedKey::Encryption);
+        (self.target, self.number, self.is_idle, self.has_canary_passed) = (target, number, false, false);
+    }
+}
+
+fn list_node_refusals(nodes: &[ClusterNode]) -> Vec<KeyRefusal> {
+    let find_refusal = |node: &ClusterNode| {
+        let name = node.name.clone();
+        match &node.report {
+            _ if node.is_control_plane && !node.is_ready => Some(KeyRefusal::ControlPlaneAway(name)),
+            Some(report) if report.keys.is_none() => Some(KeyRefusal::ReleaseTooOld(name)),
+            Some(it) if node.is_ready && (!it.is_settled || it.minor_step != MinorStep::Complete) => {
+                Some(KeyRefusal::Upgrading(name))
+            }
+            None if node.is_control_plane => Some(KeyRefusal::Upgrading(name)),
+            _ => None,
+        }
+    };
+    nodes.iter().filter_map(find_refusal).collect()
+}
+
+impl UpgradeState {
+    /// Returns the replacement, unless it has ended.
+    pub fn find_open_replacement(&self) -> Option<&KeyRollout> {
+        self.keys.as_ref().filter(|rollout| !rollout.has_ended())
+    }
+
+    /// Whether a rollback would leave the release on which an open replacement began. If an upgrade runs or has failed,
+    /// its rollback returns to that release instead.
+    pub(super) fn is_replacement_newer_than_upgrade(&self) -> bool {
+        self.find_open_replacement().is_some()
+            && self.rollout.as_ref().is_some_and(|it| it.failure.is_none() && self.find_running_rollout().is_none())
+    }
+
+    /// Whether nodes take a step of a replacement, or will do so by themselves.
+    pub fn is_replacement_running(&self) -> bool {
+        self.has_lease(RolloutKind::Keys) || self.keys.as_ref().is_some_and(|it| !it.is_idle && it.failure.is_none())
+    }
+
+    /// Whether an override of this node is meant for the replacement, and not for another rollout.
+    pub(super) fn is_held_up_by_keys(&self, node: &str) -> bool {
+        let has_failed = self.keys.iter().flat_map(|rollout| &rollout.failure).any(|failure| failure.node == node);
+        let is_only_rollout = self.find_running_rollout().is_none() && !self.is_settings_rollout_running();
+        self.leases.get(node).map_or(has_failed || (self.is_replacement_running() && is_only_rollout), |it| {
+            it.step.kind() == RolloutKind::Keys
+        })
+    }
+
+    pub fn list_refusals_to_replace(&self, nodes: &[ClusterNode]) -> Vec<KeyRefusal> {
+        match self.find_open_replacement().is_some() || self.has_lease(RolloutKind::Keys) {
+            true => vec![KeyRefusal::UnderWay],
+            false => list_node_refusals(nodes),
+        }
+    }
+
+    /// Starts a replacement that [`Self::list_refusals_to_replace`] allows.
+    pub fn start_replacement(
+        &mut self,
+        replacement: Replacement,
+        options: UpgradeOptions,
+        admin: &str,
+        now: UnixSeconds,
+    ) {
+        let number =
+            self.record_event(now, &format!("a replacement of {} is requested by {admin}", replacement.name_keys()));
+        self.keys = Some(KeyRollout::new(replacement, KeyStage::Trust, number, options));
+    }
+
+    pub fn list_refusals_to_finish(&self, nodes: &[ClusterNode]) -> Vec<KeyRefusal> {
+        let Some(rollout) = self.find_open_replacement() else { return vec![KeyRefusal::NotUnderWay] };
+        let is_due = |node: &ClusterNode| matches!(rollout.find_standing(node), NodeStanding::Due(_));
+        if !rollout.awaits_finish() || self.has_lease(RolloutKind::Keys) || nodes.iter().any(is_due) {
+            return vec![KeyRefusal::NotReadyToFinish];
+        }
+        list_node_refusals(nodes)
+    }
+
+    /// Begins the last step, which [`Self::list_refusals_to_finish`] allows.
+    pub fn finish_replacement(&mut self, nodes: &[ClusterNode], admin: &str, now: UnixSeconds) {
+        let number = self.record_event(now, &format!("the end of the old keys is requested by {admin}"));
+        if let Some(rollout) = &mut self.keys {
+            rollout.aim_at(KeyStage::Drop, number);
+            rollout.failure = None;
+            rollout.lowest_release = nodes.iter().filter_map(ClusterNode::find_effective_version).min();
+        }
+    }
+
+    pub fn undo_replacement(&mut self, nodes: &[ClusterNode], admin: &str, now: UnixSeconds) -> Result<(), KeyRefusal> {
+        let rollout = self.find_open_replacement().ok_or(KeyRefusal::NotUnderWay)?;
+        let dropped = KeyPosition { digest: Some(rollout.replacement.digest), stage: KeyStage::Drop };
+        let has_dropped = |node: &ClusterNode| {
+            node.is_control_plane && node.find_keys_report().is_some_and(|it| it.position == dropped)
+        };
+        if rollout.target == KeyStage::Drop || nodes.iter().any(has_dropped) {
+            return Err(KeyRefusal::Dropping);
+        }
+        let number = self.record_event(now, &format!("a return to the old keys is requested by {admin}"));
+        if let Some(rollout) = &mut self.keys {
+            if !std::mem::replace(&mut rollout.is_undoing, true) {
+                rollout.aim_at(if rollout.target == KeyStage::Use { KeyStage::Trust } else { KeyStage::Old }, number);
+            }
+            rollout.failure = None;
+        }
+        Ok(())
+    }
+}
+
+impl UpgradeObject {
+    /// Takes the replacement from a control plane's ring, after the cluster's state was lost or restored. Nobody knows
+    /// any more whether it was being undone, so an admin decides.
+    pub fn adopt_replacement(&mut self, open: Option<(Replacement, KeyStage)>, now: UnixSeconds) {
+        self.state.keys = open.map(|(replacement, stage)| {
+            self.data.insert("paused".to_owned(), "true".to_owned());
+            let number = self.state.record_event(now, "a control plane is in a replacement of keys, which is paused");
+            KeyRollout::new(replacement, stage, number, UpgradeOptions::DEFAULT)
+        });
+    }
+}
+
+impl Replacement {
+    pub fn name_keys(&self) -> String {
+        match self.keys.len() == SharedKey::ALL.len() {
+            true => "all keys".to_owned(),
+            false => self.keys.iter().map(|key| key.name()).collect::<Vec<_>>().join(", "),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! What admins are told about the cluster's keys.
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::UnixSeconds;
+use crate::certificates::shared_keys::SharedKey;
+use crate::cluster_records::objects::format_time;
+use crate::cluster_upgrade::object::UpgradeObject;
+use crate::cluster_upgrade::order::{NodeStanding, WaitReason};
+use crate::cluster_upgrade::replacement::KeyRollout;
+use crate::cluster_upgrade::replacement::order::choose_next_nodes;
+use crate::cluster_upgrade::report::ClusterNode;
+use crate::cluster_upgrade::view::{ClusterUpgradeView, NodeView, describe_node, format_override_command};
+use crate::cluster_upgrade::{NodeFailure, UpgradeState};
+use crate::console_text::limit_text;
+use crate::console_text::table::render_table;
+use crate::key_ring::KeyStage;
+
+/// The answer to `kubeboot keys status`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct KeysView {
+    /// The keys that the answering control plane uses.
+    pub keys: Vec<KeyView>,
+    /// The stage to which the nodes go, while a replacement has not ended.
+    pub stage: Option<KeyStage>,
+    pub awaits_finish: bool,
+    /// The fingerprint of the identity that an undo returns to.
+    pub old_fingerprint: Option<String>,
+    /// The fingerprints that workers may have which were off, the latest first.
+    pub former_fingerprints: Vec<String>,
+    #[serde(flatten)]
+    pub rollout: ClusterUpgradeView,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyView {
+    pub name: SharedKey,
+    /// The start of a digest of the key, or the cluster's fingerprint.
+    pub id: String,
+    /// When a replacement last ended, or else when the cluster was created.
+    pub since: UnixSeconds,
+}
+
+impl KeysView {
+    pub fn render(&self) -> String {
+        let rows = self.keys.iter().map(|key| [key.name.to_string(), key.id.clone(), format_time(key.since)]);
+        format!("{}\n{}", render_table(["KEY", "IN USE", "LAST REPLACED OR CREATED"], rows), self.rollout.render())
+    }
+}
+
+impl ClusterUpgradeView {
+    pub fn of_keys(object: &UpgradeObject, nodes: &[ClusterNode], own_name: &str, now: UnixSeconds) -> Self {
+        let (state, config) = (&object.state, object.parse_config().map_err(WaitReason::from));
+        let next = config.and_then(|config| choose_next_nodes(state, &config, nodes, now));
+        let ended = state.keys.as_ref().filter(|it| it.has_ended()).map(|rollout| {
+            let end = if rollout.is_undoing { "was undone" } else { "has ended" };
+            format!("The replacement of {} {end}.", rollout.replacement.name_keys())
+        });
+        ClusterUpgradeView {
+            is_from_control_plane: nodes.iter().any(|node| node.name == own_name && node.is_control_plane),
+            is_running: state.is_replacement_running() || next.as_ref().is_ok_and(|next| !next.is_empty()),
+            summary: ended.into_iter().chain(describe_replacement(state)).collect(),
+            waits_for: next.err().filter(|_| state.keys.is_some()).map(|reason| reason.to_string()),
+            failure: state.keys.as_ref().and_then(|rollout| rollout.failure.clone()),
+            fix: state.keys.as_ref().and_then(KeyRollout::advise_on_failure),
+            nodes: nodes.iter().map(|node| describe_keys_of_node(state, node)).collect(),
+            config: std::collections::BTreeMap::new(),
+            history: state.history.clone(),
+            overrides: state.overrides.clone(),
+        }
+    }
+}
+
+impl KeyRollout {
+    pub fn advise_on_failure(&self) -> Option<String> {
+        let undo =
+            if self.target == KeyStage::Drop || self.is_undoing { "" } else { "go back with kubeboot keys undo, " };
+        let node = &self.failure.as_ref()?.node;
+        Some(format!(
+            "remove the cause and run kubeboot upgrade resume, {undo}or go on without the node: kubeboot node remove \
+             {node}, or for a worker {}",
+            format_override_command(node)
+        ))
+    }
+}
+
+fn describe_keys_of_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
+    let view = describe_node(state, node);
+    let progress = match &state.keys {
+        _ if view.holds_lease => return view,
+        None => "-".to_owned(),
+        Some(rollout) if rollout.failure.as_ref().is_some_and(|it| it.node == node.name) => "failed".to_owned(),
+        Some(rollout) => match rollout.find_standing(node) {
+            NodeStanding::Due(step) => format!("{step} is due"),
+            NodeStanding::PassedOver(reason) => format!("passed over: {reason}"),
+            NodeStanding::Done | NodeStanding::AwaitsFinish => "done".to_owned(),
+        },
+    };
+    NodeView { progress: limit_text(&progress), ..view }
+}
+
+/// Returns the sentences for `kubeboot status`: none once a replacement has ended.
+pub fn describe_replacement(state: &UpgradeState) -> Vec<String> {
+    let Some(rollout) = state.keys.as_ref().filter(|it| !it.has_ended() || it.failure.is_some()) else {
+        return Vec::new();
+    };
+    let progress = match (&rollout.failure, rollout.target) {
+        (Some(NodeFailure { node, reason }), _) => format!("has stopped at {node}: {reason}"),
+        _ if rollout.is_undoing => "is being undone. See: kubeboot keys status".to_owned(),
+        _ if rollout.awaits_finish() => {
+            "is not finished, so the old keys still open the cluster. Next: kubeboot keys finish".to_owned()
+        }
+        (None, KeyStage::Old | KeyStage::Trust) => "is at step 1 of 3: nodes learn to trust the new keys.".to_owned(),
+        (None, KeyStage::Use) => "is at step 2 of 3: nodes begin to use the new keys.".to_owned(),
+        (None, KeyStage::Drop) => "is at step 3 of 3: nodes drop the old keys.".to_owned(),
+    };
+    let fix = rollout.advise_on_failure().map(|fix| format!("Fix: {fix}"));
+    [format!("The replacement of {} {progress}", rollout.replacement.name_keys())].into_iter().chain(fix).collect()
+}

@@ -1,0 +1,115 @@
+use crate::certificates::shared_keys::SharedKey;
+use crate::cluster_upgrade::replacement::plan::{Dependants, KeyPlan};
+use crate::cluster_upgrade::replacement::{KeyRefusal, KeysReport};
+use crate::cluster_upgrade::tests::*;
+use crate::key_ring::{KeyStage, Replacement};
+
+const ALL_NODES: &str = "cp0 cp1 cp2 a3 a4+a5 a6";
+
+fn start_replacement(keys: &[SharedKey]) -> Cluster {
+    let mut cluster = Cluster::new(SAME_MINOR);
+    (0..7)
+        .for_each(|index| cluster.report(index).keys = Some(KeysReport { is_settled: true, ..KeysReport::default() }));
+    assert_eq!(cluster.object.state.list_refusals_to_replace(&cluster.nodes), []);
+    let replacement = Replacement { digest: NEW, keys: keys.iter().copied().collect(), is_after_theft: true };
+    cluster.object.state.start_replacement(replacement, UpgradeOptions::DEFAULT, "ann", 0);
+    cluster
+}
+
+impl Cluster {
+    fn list_stages(&self) -> Vec<KeyStage> {
+        self.nodes.iter().map(|node| node.find_keys_report().unwrap().position.stage).collect()
+    }
+
+    fn finish_replacement(&mut self) {
+        assert_eq!(self.object.state.list_refusals_to_finish(&self.nodes), []);
+        self.object.state.finish_replacement(&self.nodes, "ann", 0);
+    }
+}
+
+#[test]
+fn every_node_trusts_before_any_uses_and_only_an_admin_drops() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    assert_eq!(cluster.object.state.list_refusals_to_finish(&cluster.nodes), [KeyRefusal::NotReadyToFinish]);
+    assert_eq!(cluster.run(30), format!("{ALL_NODES} {ALL_NODES} cp0"), "the last lease is for the Secrets");
+    assert_eq!(cluster.list_stages(), [KeyStage::Use; 7]);
+    assert!(cluster.show().contains("the old keys still open the cluster"), "{}", cluster.show());
+    assert_eq!(cluster.object.state.list_refusals_to_replace(&cluster.nodes), [KeyRefusal::UnderWay]);
+    cluster.finish_replacement();
+    assert_eq!(cluster.object.state.undo_replacement(&cluster.nodes, "ann", 0), Err(KeyRefusal::Dropping));
+    assert_eq!((cluster.run(30), cluster.list_stages()), (ALL_NODES.to_owned(), vec![KeyStage::Drop; 7]));
+    let ended = cluster.object.state.keys.as_ref().unwrap();
+    assert!(ended.has_ended() && ended.lowest_release == Some(cluster.old));
+}
+
+#[test]
+fn undo_at_any_moment_keeps_nodes_within_one_stage_and_rewrites_secrets() {
+    for rounds in 0..16 {
+        let mut cluster = start_replacement(&SharedKey::ALL);
+        cluster.run(rounds);
+        cluster.advance();
+        let has_used = cluster.object.state.keys.as_ref().unwrap().target == KeyStage::Use;
+        cluster.object.state.undo_replacement(&cluster.nodes, "ann", 0).unwrap();
+        let mut rewrites = 0;
+        for _ in 0..30 {
+            (0..7).for_each(|index| cluster.answer(index, StepProgress::Done));
+            let stages = cluster.list_stages();
+            assert!(!(stages.contains(&KeyStage::Old) && stages.contains(&KeyStage::Use)), "{rounds}: {stages:?}");
+            cluster.advance();
+            if cluster.object.state.leases.values().any(|lease| lease.step == NodeStep::RewriteSecrets) {
+                assert_eq!(cluster.list_stages(), [KeyStage::Trust; 7], "{rounds}");
+                rewrites += 1;
+            }
+        }
+        assert_eq!((cluster.list_stages(), rewrites), (vec![KeyStage::Old; 7], u32::from(has_used)), "{rounds}");
+        assert!(cluster.object.state.find_open_replacement().is_none());
+    }
+}
+
+#[test]
+fn workers_that_are_off_are_named_and_control_planes_are_waited_for() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    (cluster.nodes[1].is_ready, cluster.nodes[6].is_ready) = (false, false);
+    assert_eq!(cluster.run(3), "cp1 cp1 cp1");
+    let overridden = cluster.command(UpgradeCommand::Override { node: "cp1".into(), reason: "off".into() });
+    assert_eq!(overridden, Err(CommandRefusal::NeedsKeys("cp1".into())));
+    cluster.nodes[1].is_ready = true;
+    cluster.run(30);
+    let plan = KeyPlan::for_finish(&cluster.object.state, &cluster.nodes, Dependants::default());
+    assert_eq!((plan.refusals.len(), &plan.absent_nodes[..]), (0, &["a6".to_owned()][..]));
+    assert!(plan.render().contains("kubeboot keys readmit"), "{}", plan.render());
+    cluster.finish_replacement();
+    cluster.run(30);
+    cluster.nodes[6].is_ready = true;
+    assert_eq!((cluster.run(3), cluster.list_stages()), ("a6".to_owned(), vec![KeyStage::Drop; 7]));
+}
+
+#[test]
+fn failure_stops_the_replacement_until_it_is_resumed() {
+    let mut cluster = start_replacement(&[SharedKey::Encryption]);
+    cluster.advance();
+    cluster.answer(0, StepProgress::Failed("etcd does not start".into()));
+    assert_eq!(cluster.run(3), "");
+    assert!(cluster.find_printed_fix().contains("kubeboot keys undo"), "{}", cluster.find_printed_fix());
+    cluster.command(UpgradeCommand::Resume).unwrap();
+    assert_eq!(cluster.run(30), "cp0 cp1 cp2 cp0 cp1 cp2 cp0", "workers have no part in this key");
+}
+
+#[test]
+fn older_node_is_named_and_older_releases_read_the_state() {
+    let mut cluster = start_replacement(&[SharedKey::Identity]);
+    cluster.advance();
+    let stored = cluster.object.to_config_map();
+    let state: serde_json::Value = stored["data"]["state"].as_str().unwrap().parse().unwrap();
+    assert_eq!(state["leases"], serde_json::json!({}));
+    assert_eq!(UpgradeObject::from_config_map(&stored).unwrap().state, cluster.object.state);
+    assert_eq!(crate::cluster_upgrade::object::read_lease_holder(&stored).as_deref(), Some("cp0"));
+    // A release waits for that lease.
+    assert_eq!(cluster.start(false).refusals.len(), 0);
+    assert_eq!(cluster.advance(), "cp0");
+    assert_eq!(cluster.object.state.leases["cp0"].step, NodeStep::ChangeKeys);
+
+    let mut cluster = start_replacement(&[SharedKey::Identity]);
+    (cluster.object.state.keys, cluster.report(5).keys, cluster.nodes[5].is_ready) = (None, None, false);
+    assert_eq!(cluster.object.state.list_refusals_to_replace(&cluster.nodes), [KeyRefusal::ReleaseTooOld("a5".into())]);
+}

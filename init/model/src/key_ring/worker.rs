@@ -1,0 +1,49 @@
+//! What a worker stores of a replacement. It has no secret.
+
+use serde::{Deserialize, Serialize};
+
+use crate::key_ring::{FORMAT, KeyPosition};
+use crate::newer_data::{ReadError, parse_json};
+use crate::paths;
+use crate::records::ClusterRecord;
+
+/// The contents of [`paths::WORKER_KEYS`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkerKeys {
+    format: u32,
+    pub position: KeyPosition,
+    /// The identities that the worker accepts. In a grant, the first is the one to use.
+    pub identities: Vec<TrustedIdentity>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrustedIdentity {
+    pub record: ClusterRecord,
+    /// This identity's statement about the worker, as in [`paths::WORKER_STATEMENT`]. Empty if it has none yet.
+    pub statement: Vec<u8>,
+}
+
+impl WorkerKeys {
+    pub fn new(position: KeyPosition, identities: Vec<TrustedIdentity>) -> Self {
+        WorkerKeys { format: FORMAT, position, identities }
+    }
+
+    /// Parses the keys, and checks that each identity is a valid one of the cluster with this id.
+    pub fn parse(bytes: &[u8], cluster_id: &str) -> Result<Self, ReadError> {
+        let keys: WorkerKeys = parse_json(paths::WORKER_KEYS, bytes, FORMAT)?;
+        for identity in &keys.identities {
+            if ClusterRecord::parse(identity.record.to_json().as_bytes())?.id != cluster_id {
+                return Err(ReadError::Damaged(format!(
+                    "it names the cluster {}, expected {cluster_id}",
+                    identity.record.id
+                )));
+            }
+        }
+        Ok(keys)
+    }
+
+    pub fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("texts and numbers")
+    }
+}
