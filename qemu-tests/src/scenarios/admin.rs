@@ -102,7 +102,7 @@ pub(super) fn read_public_key(key: &Path) -> Result<String> {
 }
 
 /// Returns a key's fingerprint as lists and logs show it: `SHA256:…`.
-fn read_key_fingerprint(key: &Path) -> Result<String> {
+pub(super) fn read_key_fingerprint(key: &Path) -> Result<String> {
     let mut keygen = Command::new("ssh-keygen");
     let line = capture_output(keygen.args(["-l", "-f"]).arg(key.with_extension("pub")), "read a key's fingerprint")?;
     line.split_whitespace()
@@ -117,7 +117,7 @@ pub(super) struct AdminClient {
     pub(super) program: PathBuf,
     namespace: Option<String>,
     folder: PathBuf,
-    seed_fingerprint: String,
+    pub(super) fingerprint: String,
 }
 
 /// A log that `kubeboot logs --follow` prints.
@@ -156,9 +156,9 @@ impl AdminClient {
         let description = capture_output(&mut inspect, "inspect the seed")?;
         let description: Value =
             serde_json::from_str(&description).with_context(|| format!("token inspect answered: {description}"))?;
-        let seed_fingerprint = description["fingerprint"].as_str().context("a seed has a fingerprint")?.to_owned();
+        let fingerprint = description["fingerprint"].as_str().context("a seed has a fingerprint")?.to_owned();
         let namespace = Some(env.network.namespace().to_owned());
-        Ok(Self { program, namespace, folder: env.folder.clone(), seed_fingerprint })
+        Ok(Self { program, namespace, folder: env.folder.clone(), fingerprint })
     }
 
     /// Runs kubeboot with this key on the founder.
@@ -183,13 +183,7 @@ impl AdminClient {
     pub(super) fn build_command(&self, index: u8, key: &Path, arguments: &[&str]) -> Command {
         let mut command = command_in_namespace(self.namespace.as_deref(), &self.program.to_string_lossy());
         command
-            .args([
-                "--node",
-                &TestNetwork::machine_address(index),
-                "--fingerprint",
-                &self.seed_fingerprint,
-                "--identity",
-            ])
+            .args(["--node", &TestNetwork::machine_address(index), "--fingerprint", &self.fingerprint, "--identity"])
             .arg(key);
         command.args(arguments).env("HOME", &self.folder).env_remove("SSH_AUTH_SOCK").env_remove("XDG_CONFIG_HOME");
         command

@@ -86,13 +86,13 @@ impl Cluster<'_> {
         serde_json::from_str(&text).with_context(|| format!("release list has answered: {text}"))
     }
 
-    /// Returns the status of a rollout. `subject` is `upgrade` or `settings`.
+    /// Returns the status of a rollout. `subject` is `upgrade`, `settings` or `keys`.
     pub(super) fn fetch_rollout(&self, subject: &str) -> Result<ClusterUpgradeView> {
         let answer = self.ask(&*self.choose_control_plane()?, &[subject, "status", "--output=json"])?;
         serde_json::from_str(&answer.stdout).with_context(|| format!("{subject} status: {}", answer.text()))
     }
 
-    /// Follows a rollout until it ends, stops or is stuck. `subject` is `upgrade` or `settings`.
+    /// Follows a rollout until it ends, stops or is stuck. `subject` is `upgrade`, `settings` or `keys`.
     pub(super) fn follow_rollout(&self, subject: &str) {
         let look = || self.fetch_rollout(subject).map(|view| judge_rollout(&view));
         self.follow(&format!("the rollout of the {subject}"), ROLLOUT_TIMEOUT, look);

@@ -128,7 +128,7 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
         command.stdin(Stdio::null());
         // These commands wait for one machine after another.
         let is_rollout = arguments.contains(&"--cluster")
-            || matches!(arguments, ["upgrade", "status" | "finish" | "resume", ..] | ["settings", ..]);
+            || matches!(arguments, ["upgrade", "status" | "finish" | "resume", ..] | ["settings" | "keys", ..]);
         let timeout = READY_TIMEOUT * if is_rollout { 3 } else { 1 };
         Ok(RunningCommand { child: command.stdout(file.try_clone()?).stderr(file).spawn()?, log, timeout })
     }

@@ -10,6 +10,7 @@ mod fencing;
 mod from_released;
 mod good_releases;
 mod growth;
+mod keys;
 mod load;
 mod minor;
 mod moves;
@@ -187,6 +188,14 @@ pub const SCENARIOS: &[Scenario] = &[
         Schedule::LongRunsOnly,
         new_keys::check_upgrade,
     ),
+    define_rollouts(
+        "Keys: three control planes and a worker replace all, and the old disk opens nothing",
+        4,
+        keys::old_disk::check_old_disk,
+    ),
+    define_rollouts("Keys: an undo at each step brings the old ones back", 2, keys::check_undo),
+    define_rollouts("Keys: a worker that was off returns, and an older snapshot opens", 2, keys::check_absent_worker),
+    define_rollouts("Keys: a replacement goes on after ten power cuts", 2, keys::check_power_cuts),
     define_rollouts("Day two: twelve years pass, and no pod restarts", 2, years::check_years),
     {
         let name = "Day two: backups go to S3, a full etcd recovers, and commands cope with 500 nodes";

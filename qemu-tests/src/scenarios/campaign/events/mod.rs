@@ -10,6 +10,7 @@ mod fence;
 mod freeze;
 mod full_disk;
 mod join;
+mod keys;
 mod kill;
 mod lost_machine;
 mod new_address;
@@ -47,6 +48,7 @@ pub(super) const ADMIN_EVENTS: &[Event] = &[
     backup::EVENT,
     fence::EVENT,
     join::EVENT,
+    keys::EVENT,
     reboot::EVENT,
     removal::EVENT,
     restore::EVENT,

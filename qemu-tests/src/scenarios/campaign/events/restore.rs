@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use model::etcd::snapshots::Snapshot;
+use protocol::admin::maintenance::UNDO_REVOCATIONS_FLAG;
 
 use super::removal::remove_node;
 use super::{Cluster, Event, Step, hold};
@@ -28,7 +29,13 @@ fn run(cluster: &Cluster, step: &Step) -> Result<()> {
             switched_off.push(other);
         }
         boots = node.count_boots();
-        cluster.command(&node, &["etcd", "restore", &snapshot, "--discard-newer-data"], WORK_TIMEOUT)
+        let restore = ["etcd", "restore", &snapshot, "--discard-newer-data"];
+        let answer = cluster.command(&node, &restore, WORK_TIMEOUT)?;
+        // The released commit does not know this flag.
+        match answer.text().contains(UNDO_REVOCATIONS_FLAG) {
+            true => cluster.command(&node, &[&restore[..], &[UNDO_REVOCATIONS_FLAG]].concat(), WORK_TIMEOUT),
+            false => Ok(answer),
+        }
     });
     if let Ok(answer) = &outcome {
         lock(&cluster.ledger).allow_loss_since(time);
