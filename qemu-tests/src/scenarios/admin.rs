@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use image_builder::command::{capture_output, run_command};
 use image_builder::host;
+use model::kubernetes::authorization::REFUSAL;
 use model::token::NodeRole;
 use serde_json::Value;
 
@@ -255,7 +256,7 @@ fn check_users_and_tokens(client: &AdminClient, kubectl: &Kubectl, ann: &Path) -
     client.run_ok(ann, &["user", "revoke", "carl"])?;
     await_condition("a revoked user to lose access", || match carl.run(&pods) {
         Ok(_) => PollOutcome::Pending("the user can still list pods".to_owned()),
-        Err(error) if format!("{error:#}").contains("orbidden") => PollOutcome::Met(()),
+        Err(error) if format!("{error:#}").contains(REFUSAL) => PollOutcome::Met(()),
         // An API server that does not answer has not denied the request.
         Err(error) => PollOutcome::Pending(format!("{error:#}")),
     })?;

@@ -170,7 +170,7 @@ fn all_reasons() -> Vec<RejectionReason> {
         RejectionReason::OtherCluster,
         RejectionReason::UnsupportedVersion {
             ours: ProtocolVersions::SUPPORTED,
-            theirs: ProtocolVersions { oldest: 6, newest: 7 },
+            theirs: ProtocolVersions { oldest: 7, newest: 8 },
         },
         RejectionReason::NotAControlPlane,
         RejectionReason::NoStatement,
