@@ -63,7 +63,7 @@ pub enum KeyRefusal {
     #[error("no replacement is under way. Fix: see kubeboot keys status")]
     NotUnderWay,
     #[error(
-        "the last step has begun, and can't be undone. Fix, to have other keys: kubeboot keys replace, after its end"
+        "the last step has begun, and can't be undone. Fix, after its end, to have other keys: kubeboot keys replace --all"
     )]
     Dropping,
     #[error("not every node uses the new keys yet. Fix: see kubeboot keys status --wait")]

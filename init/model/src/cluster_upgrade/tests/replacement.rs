@@ -77,7 +77,7 @@ fn workers_that_are_off_are_named_and_control_planes_are_waited_for() {
     cluster.run(30);
     let plan = KeyPlan::for_finish(&cluster.object.state, &cluster.nodes, Dependants::default());
     assert_eq!((plan.refusals.len(), &plan.absent_nodes[..]), (0, &["a6".to_owned()][..]));
-    assert!(plan.render().contains("kubeboot keys readmit"), "{}", plan.render());
+    assert!(plan.render().contains("kubeboot keys readmit ADDRESS"), "{}", plan.render());
     cluster.finish_replacement();
     cluster.run(30);
     cluster.nodes[6].is_ready = true;
