@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use model::api_objects::{Node, format_node_pods_path};
 use model::health::{self, ExpectedState, Finding, ObservedPod, ObservedState, Outcome, observe_pods};
+use model::kubernetes::authorization::REFUSAL;
 use model::kubernetes::containerd::CONTAINER_STATE_DIR;
 use model::kubernetes::static_pods::POD_PORTS;
 use model::paths;
@@ -200,6 +201,9 @@ impl HealthObserver {
     fn interpret_readyz(&self, answer: Result<(u16, String), ApiError>) -> Outcome {
         match answer {
             Ok((200, _)) => Ok(format!("{} is ready", self.api.server())),
+            Ok((_, body)) if body.contains(REFUSAL) => Err(format!(
+                "{REFUSAL}, because this machine was removed from the cluster. To use it again, reset it, and let it join anew"
+            ).into()),
             Ok((status, body)) => {
                 Err(format!("{} answers {status}: {}", self.api.server(), extract_failed_checks(&body)).into())
             }

@@ -382,6 +382,9 @@ fn replace_lost_control_plane(
     Ok(machine)
 }
 
+/// The authorizer refuses a revoked certificate by a condition that fails, before any admission policy sees the request.
+const REVOKED_IN_AUDIT_LOG: &str = r#""authorization.k8s.io/reason":"internal error""#;
+
 /// Removes a worker, powers it on again with its old disk, and checks that it does not become a node again.
 /// Leaves it powered off.
 fn check_removed_worker_is_rejected(
@@ -394,15 +397,14 @@ fn check_removed_worker_is_rejected(
     ensure!(answer.contains("kubeboot node free-name"), "node remove answered: {answer}");
     let mut machine = env.start_machine(spec)?;
     let user = format!("system:node:{WORKER}");
-    let condition = "an API server to reject the removed worker, with the reason in its audit log";
+    let condition = "an API server to record in its audit log that it has refused the removed worker";
     wait_until(condition, READY_TIMEOUT, POLL_INTERVAL, || {
         let mut last_line = String::new();
         for control_plane in CONTROL_PLANES {
             let search = ["grep", &user, "/var/log/kubernetes/audit.log"];
             let log = workload::run_on_node(kubectl, Some(control_plane.name), &search).unwrap_or_default();
             // The control plane that removed the worker has also sent requests in its name. Those do not count.
-            let is_rejection =
-                |line: &str| line.contains("this machine was removed") && !line.contains("impersonatedUser");
+            let is_rejection = |line: &str| line.contains(REVOKED_IN_AUDIT_LOG) && !line.contains("impersonatedUser");
             if log.lines().any(is_rejection) {
                 return PollOutcome::Met(());
             }
