@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::api_client::{ApiClient, RenewableApiClient};
 use crate::cluster::health_checks;
-use crate::node::{ThisNode, node_files};
+use crate::node::{ThisNode, node_files, revocations};
 use crate::renewal;
 use crate::server::tests::agent::network;
 use crate::server::tests::agent::*;
@@ -152,6 +152,7 @@ fn prepare_root(root: &SystemRoot, this_node: &ThisNode) {
         &kubernetes::policies::render_files(&Default::default()),
     )
     .unwrap();
+    revocations::write_revocations(root, &[]).unwrap();
     renewal::write_boot_manifests(root, this_node).unwrap();
     for (path, from) in [
         (format!("{}/bin/etcd", paths::RELEASE_MOUNT), find_program("ETCD")),
