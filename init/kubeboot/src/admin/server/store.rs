@@ -149,7 +149,7 @@ impl AccountStore {
         self.update_object(&format_admin_object_name(&line.key), |before| Ok(before.is_none().then(|| admin.clone())))
     }
 
-    /// Records a key's role, or without one its removal. Either revokes its certificates, unless it is a new admin.
+    /// Records a key's role, or without one its removal. Either revokes its certificates, unless the key is new.
     /// Returns false if that is recorded already.
     ///
     /// # Errors
@@ -166,8 +166,7 @@ impl AccountStore {
             if before.as_ref().is_some_and(|before| before.role == role) {
                 return Ok(None);
             }
-            // A key without a record may have had an admin's certificates, by a control plane's settings.
-            let needs_uid = role.is_some_and(|role| before.is_some() || !role.is_admin());
+            let needs_uid = role.is_some() && before.is_some();
             let uid = needs_uid.then(|| format_certificate_uid(random::generate_bytes()));
             let resource_version = before.and_then(|before| before.resource_version);
             Ok(Some(

@@ -95,6 +95,8 @@ fn build_flags(context: &RenderContext<'_>) -> Vec<(&'static str, String)> {
         ("requestheader-client-ca-file", pki("front-proxy-ca.crt")),
         ("requestheader-extra-headers-prefix", "X-Remote-Extra-".to_owned()),
         ("requestheader-group-headers", "X-Remote-Group".to_owned()),
+        // Extension APIs and peers ask whether a request is allowed, and the UID tells a valid certificate from a revoked one.
+        ("requestheader-uid-headers", "X-Remote-Uid".to_owned()),
         ("requestheader-username-headers", "X-Remote-User".to_owned()),
         ("secure-port", API_PORT.to_string()),
         // Without this, open watches keep a server that no longer accepts connections running for a minute.
