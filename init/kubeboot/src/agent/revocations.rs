@@ -31,7 +31,7 @@ pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
     let (root, api) = (agent.root.clone(), agent.api_client.clone());
     let selector = format!("labelSelector={KIND_LABEL} in ({})", RECORD_KINDS.join(","));
     let (sender, changes) = sync_channel(watches::MAX_QUEUED_CHANGES);
-    watches::start_watch(&api, WatchTarget::new(CONFIG_MAPS_PATH, selector.clone()), (), sender)?;
+    let mut unused_sender = Some(sender);
     let (mut revocations, mut next_read, mut polls_until) = (Vec::new(), Duration::ZERO, Duration::ZERO);
     let mut last_problem = LastMessage::default();
     let follow = move || {
@@ -44,6 +44,10 @@ pub(super) fn start_thread(agent: &Agent<'_>) -> Result<(), HostError> {
                 wait::sleep(POLL_INTERVAL);
                 return Ok(ControlFlow::Continue(()));
             };
+            // This thread starts before the API server, and a watch that fails would pause.
+            if let Some(sender) = unused_sender.take() {
+                watches::start_watch(&api, WatchTarget::new(CONFIG_MAPS_PATH, selector.clone()), (), sender)?;
+            }
             revocations = list_revocations(&records, clock::unix_seconds()).map_err(HostError::unexpected)?;
             next_read = if now < polls_until { now } else { now + RESYNC_INTERVAL };
         }
