@@ -12,7 +12,7 @@ use model::token::NodeRole;
 
 use crate::machine::network::TestNetwork;
 use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, check_contains};
-use crate::scenarios::upgrade::backup::create_secret;
+use crate::scenarios::upgrade::backup::{attach_backup, create_backup, create_secret};
 use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster, await_healthy};
 use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, await_condition, wait_until};
 
@@ -139,7 +139,22 @@ pub(super) fn check_absent_worker(env: &mut TestEnvironment) -> Result<()> {
         cluster.check_cluster_works()?;
         check_contains(&cluster.run_script("cat /var/lib/kubelet/marker")?, &["precious"])?;
     }
-    check_older_snapshot(cluster)
+    check_older_snapshot(cluster)?;
+    check_backup_with_new_keys(cluster)
+}
+
+/// A new machine with the founder's name and address restores a backup, and must then admit the worker to new keys.
+fn check_backup_with_new_keys(cluster: &mut UpgradeCluster) -> Result<()> {
+    let (before, backup) = (cluster.await_end_of_replacement()?, create_backup(cluster)?);
+    cluster.others[0].cut_power()?;
+    cluster.other_specs[0].disk = cluster.env.create_disk_for("replacement")?;
+    attach_backup(&mut cluster.other_specs[0], &backup);
+    cluster.others[0] = cluster.env.start_machine(cluster.other_specs[0].clone())?;
+    await_healthy(&*cluster.others[0])?;
+    ensure!(cluster.await_end_of_replacement()?.keys == before.keys, "the backup has other keys");
+    cluster.begin_replacement(&["kubelet-serving-ca"])?;
+    cluster.await_keys("every node to use the new key", |view| view.awaits_finish)?;
+    cluster.check_cluster_works()
 }
 
 /// The snapshot's Secrets have a key from two replacements before, and its record of the founder another node key.

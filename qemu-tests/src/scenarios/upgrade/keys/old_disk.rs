@@ -35,7 +35,7 @@ use crate::scenarios::workload::{derive_node_pod_name, run_on_node};
 use crate::wait::{PollOutcome, await_condition};
 
 /// Each port of a control plane that takes certificates or tokens, with a path that anonymous clients can't read. The
-/// test reaches it through a relay on that machine, so that no firewall does the refusing.
+/// test reaches it through a relay on a machine, so that no firewall does the refusing.
 const PORTS: [(u16, &str); 6] = [
     (6443, "/api"),
     (2379, "/version"),
@@ -45,6 +45,7 @@ const PORTS: [(u16, &str); 6] = [
     (10259, "/metrics"),
 ];
 const FIRST_RELAY_PORT: usize = 7450;
+const NODES: [&str; 4] = [CONTROL_PLANES[0], CONTROL_PLANES[1], CONTROL_PLANES[2], "node-3"];
 
 pub(in crate::scenarios::upgrade) fn check_old_disk(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::ControlPlane, NodeRole::ControlPlane, NodeRole::Worker])?;
@@ -118,6 +119,8 @@ fn check_roles_and_removal(cluster: &mut UpgradeCluster) -> Result<()> {
         cluster.client.run_ok(&key, &["kubeconfig", "--out", &bob.kubeconfig.to_string_lossy()])?;
         await_answers(&["get", "--raw=/api/v1/nodes"], "NodeList")?;
         await_answers(&["get", "--raw=/api/v1/secrets"], secrets)?;
+        // An extension API asks for the permission itself.
+        await_answers(&["get", "--raw=/apis/metrics.k8s.io/v1beta1/nodes"], "NodeMetricsList")?;
         if role == "reader" {
             await_condition("the worker to know the reader", || {
                 let reboot = cluster.client.run_ok_at(3, &key, &["node", "reboot", "node-3", "--without-drain"]);
@@ -132,17 +135,28 @@ fn check_roles_and_removal(cluster: &mut UpgradeCluster) -> Result<()> {
     cluster.run_on_founder(&["admin", "history"], 0, &["admin remove"]).map(drop)
 }
 
+/// Returns the machine and the port of the relay to a port of [`PORTS`]. etcd takes a peer's certificate only from an
+/// address that it names, so those relays run on the founder.
+fn locate_relay(machine: u8, number: usize) -> (u8, usize) {
+    let host = if PORTS[number].0 == 2380 { 0 } else { machine };
+    (host, FIRST_RELAY_PORT + usize::from(machine) * PORTS.len() + number)
+}
+
 fn start_relays(cluster: &UpgradeCluster) -> Result<()> {
-    for (index, node) in (0..).zip(CONTROL_PLANES.iter().chain(&["node-3"])) {
+    let mut scripts = NODES.map(|_| String::new());
+    for (index, node) in (0..).zip(NODES) {
         run_on_node(&cluster.kubectl, Some(node), &["sync"])?;
-        let start_relay = |(number, (port, _)): (usize, &(u16, &str))| {
-            let host = if *port > 10250 { "127.0.0.1".to_owned() } else { TestNetwork::machine_address(index) };
-            format!("setsid nc -ll -p {} -e nc {host} {port} </dev/null >/dev/null 2>&1 &", FIRST_RELAY_PORT + number)
-        };
-        let script = PORTS.iter().enumerate().map(start_relay).collect::<Vec<_>>().join("\n");
-        cluster.kubectl.exec(&derive_node_pod_name(Some(node)), &["sh", "-c", &script])?;
+        for (number, (port, _)) in PORTS.into_iter().enumerate() {
+            let target = if port > 10250 { "127.0.0.1".to_owned() } else { TestNetwork::machine_address(index) };
+            let (host, relay) = locate_relay(index, number);
+            let line = format!("setsid nc -ll -p {relay} -e nc {target} {port} </dev/null >/dev/null 2>&1 &\n");
+            scripts[usize::from(host)].push_str(&line);
+        }
     }
-    Ok(())
+    let start = |(node, script): (&str, String)| {
+        cluster.kubectl.exec(&derive_node_pod_name(Some(node)), &["sh", "-c", &script]).map(drop)
+    };
+    NODES.into_iter().zip(scripts).try_for_each(start)
 }
 
 fn read_node_file(cluster: &UpgradeCluster, node: &str, path: &str) -> Result<Vec<u8>> {
@@ -216,10 +230,11 @@ impl OldDisk {
     /// Lists each credential with each place that takes it.
     fn list_accepted(&self, cluster: &UpgradeCluster) -> Result<BTreeSet<String>> {
         let mut accepted = BTreeSet::new();
-        for (index, node) in (0..).zip(CONTROL_PLANES.iter().chain(&["node-3"])) {
+        for (index, node) in (0..).zip(NODES) {
             let (address, is_worker) = (TestNetwork::machine_address(index), index == 3);
             for (number, (port, path)) in PORTS.iter().enumerate().filter(|(_, it)| !is_worker || it.0 == 10250) {
-                let url = format!("https://{address}:{}{path}", FIRST_RELAY_PORT + number);
+                let (host, relay) = locate_relay(index, number);
+                let url = format!("https://{}:{relay}{path}", TestNetwork::machine_address(host));
                 for (name, arguments) in &self.credentials {
                     accepted.extend(is_accepted(cluster, &url, arguments)?.then(|| format!("{name} at {node}:{port}")));
                 }
@@ -264,7 +279,8 @@ fn extract_pem(text: &str) -> Result<Vec<u8>> {
 fn is_accepted(cluster: &UpgradeCluster, url: &str, credential: &[String]) -> Result<bool> {
     let mut curl = command_in_namespace(Some(cluster.env.network.namespace()), "curl");
     curl.args(["--silent", "--insecure", "--noproxy", "*", "--max-time", "30", "--write-out", "\n%{http_code}", url]);
-    let output = curl.args(credential).output().context("can't run curl")?;
+    // etcd's port for peers offers HTTP/2, and then does not speak it.
+    let output = curl.arg("--http1.1").args(credential).output().context("can't run curl")?;
     // These say that the relay was not reached, that the time has run out, or that the file is no certificate.
     ensure!(!matches!(output.status.code(), Some(7 | 28 | 58)), "curl for {url} has ended with {}", output.status);
     let answer = String::from_utf8_lossy(&output.stdout);
