@@ -232,17 +232,16 @@ impl Participant {
     /// Puts this machine's replacement of keys into the cluster's state, if that was restored or has lost it.
     fn restore_replacement(&self, api: &ApiClient, was_restored: bool) -> Result<(), HostError> {
         let ring = key_ring::read_ring(&self.root)?;
-        let is_open = ring.is_open() && ring.stage != KeyStage::Old;
-        let open = ring.replacement.filter(|_| is_open).map(|replacement| (replacement, ring.stage));
-        if open.is_none() && !was_restored {
+        if !was_restored && (!ring.is_open() || ring.stage == KeyStage::Old) {
             return Ok(());
         }
+        let lowest = read_release_status(&self.root)?.table.find_lasting_minimum();
         let Ok(()) = store::update_object_with(
             api,
             |_| Ok(Vec::new()),
             |object, _| {
                 if was_restored || object.state.keys.is_none() {
-                    object.adopt_replacement(open.clone(), clock::unix_seconds());
+                    object.adopt_replacement(&ring, lowest, clock::unix_seconds());
                 }
                 Ok::<_, Infallible>(())
             },

@@ -29,9 +29,9 @@ pub(super) fn restore_cluster(
             reporter.print(|colors| format_ignored_setting(difference, colors));
         }
         reporter.note(
-"the backup brings back the keys, admins, users and tokens of its time. If any were replaced or revoked since, \
-             do that again: see docs/keys.md and docs/admin.md",
-);
+            "the backup brings back the keys, admins, users and tokens of its time. If any were replaced or revoked \
+             since, do that again: see docs/keys.md and docs/admin.md",
+        );
         let write =
             |path, text: String, mode| files::write_atomic(&root.path(path), text.as_bytes(), mode).context(path);
         write(paths::NODE_IDENTITY, node.to_json(), 0o644)?;

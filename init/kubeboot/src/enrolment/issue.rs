@@ -85,7 +85,7 @@ fn encode_key_ring(
     };
     let in_use = key_ring::read_key(root, SharedKey::Identity)?;
     let identities = [&in_use].into_iter().chain(ring.find_other_identity()).map(trust).collect::<Result<_, _>>()?;
-    Ok(Some(Zeroizing::new(WorkerKeys::new(ring.position(), identities).to_json())))
+    Ok(Some(Zeroizing::new(WorkerKeys::new(ring.position_of_files(), identities).to_json())))
 }
 
 /// # Errors

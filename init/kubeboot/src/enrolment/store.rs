@@ -298,6 +298,12 @@ impl EnrolmentStore {
         self.config_maps.send_request(&ApiRequest::Create(objects::build_removal(node, now))).map(drop)
     }
 
+    /// # Errors
+    /// The request failed.
+    pub fn is_removed(&self, node_key: &[u8; 32]) -> Result<bool, HostError> {
+        Ok(self.config_maps.find_object(&objects::format_removal_object_name(node_key))?.is_some())
+    }
+
     /// Deletes a node's record, which frees its name. Returns false if there is none.
     ///
     /// # Errors

@@ -107,7 +107,7 @@ pub fn find_other_identity(root: &SystemRoot, cluster_id: &str, in_use: &[u8; 32
 /// Returns the stage of the node's files.
 pub fn read_position(root: &SystemRoot) -> KeyPosition {
     let worker_keys = files::try_read_json::<WorkerKeys>(&root.path(paths::WORKER_KEYS));
-    worker_keys.map_or_else(|| read_ring(root).unwrap_or_default().position(), |keys| keys.position)
+    worker_keys.map_or_else(|| read_ring(root).unwrap_or_default().position_of_files(), |keys| keys.position)
 }
 
 /// Returns the stage with which the node's programs run.

@@ -121,8 +121,9 @@ impl Change<'_> {
             return Ok(Before::ControlPlane(key_ring::read_ring(self.root)?.stage));
         }
         let leaves = LeafCertificate::OF_EVERY_NODE.into_iter().flat_map(|leaf| leaf.files().paths());
-        let others = [paths::CLUSTER_RECORD, paths::WORKER_STATEMENT, paths::WORKER_KEYS];
-        let all = WORKER_AUTHORITIES.iter().map(|it| it.certificate_path()).chain(leaves).chain(others);
+        // The stage goes back first, so that a power cut can't leave it ahead of the other files.
+        let records = [paths::WORKER_KEYS, paths::CLUSTER_RECORD, paths::WORKER_STATEMENT];
+        let all = records.into_iter().chain(WORKER_AUTHORITIES.iter().map(|it| it.certificate_path())).chain(leaves);
         let read = |path| Ok((path, files::read_optional(&self.root.path(path)).context(path)?.map(Zeroizing::new)));
         all.map(read).collect::<Result<_, HostError>>().map(Before::Worker)
     }

@@ -148,12 +148,13 @@ impl EnrolmentServer {
         self.admin_service.refresh_admins()?;
         issue::ensure_mesh_key(&self.root)?;
         self.update_releases()?;
+        let (node, public_key) = (&self.this_node.node, issue::ensure_node_key(&self.root)?.public_key());
         let repaired = repair_records(&self.root, &self.this_node, &self.store);
         // Until then, the records of a restored etcd would give the present keys to the holder of a former node key.
         if key_ring::read_ring(&self.root)?.local.has_restored_data {
             repaired?;
         }
-        let (node, public_key) = (&self.this_node.node, issue::ensure_node_key(&self.root)?.public_key());
+
         let record =
             NodeRecord { name: node.name.clone(), role: NodeRole::ControlPlane, public_key, address: node.address };
         let recorded = if self.this_node.settings.role == Some(Role::Init) {

@@ -148,6 +148,17 @@ impl fmt::Display for UpgradeEvent {
     }
 }
 
+impl NodeStanding {
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Done => "done".to_owned(),
+            Self::AwaitsFinish => "waits for the finish".to_owned(),
+            Self::Due(step) => format!("{step} is due"),
+            Self::PassedOver(reason) => format!("passed over: {reason}"),
+        }
+    }
+}
+
 pub(super) fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
     let lease = state.leases.get(&node.name);
     let progress = match (lease, &state.rollout) {
@@ -160,11 +171,8 @@ pub(super) fn describe_node(state: &UpgradeState, node: &ClusterNode) -> NodeVie
         },
         (None, Some(rollout)) if rollout.failure.as_ref().is_some_and(|it| it.node == node.name) => "failed".to_owned(),
         (None, Some(rollout)) => match rollout.find_standing(node) {
-            NodeStanding::Done => "done".to_owned(),
             NodeStanding::AwaitsFinish if !node.is_ready => "not Ready".to_owned(),
-            NodeStanding::AwaitsFinish => "waits for the finish".to_owned(),
-            NodeStanding::Due(step) => format!("{step} is due"),
-            NodeStanding::PassedOver(reason) => format!("passed over: {reason}"),
+            standing => standing.describe(),
         },
         (None, None) => "-".to_owned(),
     };

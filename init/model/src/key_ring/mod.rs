@@ -103,6 +103,8 @@ pub struct KeyRing {
     format: u32,
     pub replacement: Option<Replacement>,
     pub stage: KeyStage,
+    /// Where the machine stood when the replacement was prepared.
+    earlier_position: KeyPosition,
     /// The keys of the replacement. Its end empties one of the two.
     old: KeySet,
     new: KeySet,
@@ -167,12 +169,18 @@ impl KeyRing {
     pub fn prepare(&mut self, old: KeySet, new: KeySet, is_after_theft: bool) -> Replacement {
         let replacement =
             Replacement { digest: digest_keys(&new), keys: new.keys().copied().collect(), is_after_theft };
+        self.earlier_position = self.position_of_files();
         (self.old, self.new, self.stage, self.local.former_node_key) = (old, new, KeyStage::Old, None);
         self.replacement.insert(replacement).clone()
     }
 
     pub fn position(&self) -> KeyPosition {
         KeyPosition { digest: self.replacement.as_ref().map(|it| it.digest), stage: self.stage }
+    }
+
+    /// A replacement counts only from its first step, because a power cut may keep the cluster from learning of it.
+    pub fn position_of_files(&self) -> KeyPosition {
+        if self.is_open() && self.stage == KeyStage::Old { self.earlier_position } else { self.position() }
     }
 
     /// Whether the ring has both the old and the new keys.
@@ -258,15 +266,13 @@ impl KeyRing {
 
     /// Ends the replacement at its first or its last stage: forgets the keys that this stage does not have.
     pub fn retire(&mut self, now: UnixSeconds) {
+        let retired = self.list_retired_encryption_keys().into_iter().map(|entry| entry.to_owned().into()).collect();
         let mut gone = match self.stage {
             KeyStage::Old => std::mem::take(&mut self.new),
             KeyStage::Drop if self.is_open() => std::mem::take(&mut self.old),
             _ => return,
         };
-        for entry in gone.get(&SharedKey::Encryption).iter().flat_map(|it| encryption::split_entries(&it.secret.0)) {
-            self.retired_encryption_keys.retain(|retired| retired.0.as_str() != entry);
-            self.retired_encryption_keys.push(entry.to_owned().into());
-        }
+        self.retired_encryption_keys = retired;
         keep_last(&mut self.retired_encryption_keys, MAX_RETIRED_KEYS);
         // A worker may have been off since it began to use the identity of a replacement that was undone.
         self.former_identities.extend(gone.remove(&SharedKey::Identity));
@@ -288,7 +294,7 @@ impl KeyRing {
     /// Returns the encryption configuration with the retired keys while restored data needs them, and otherwise without.
     /// Returns none for a configuration that kubeboot has not written.
     pub fn revise_encryption(&self, config: &str) -> Option<Zeroizing<String>> {
-        let retired: Vec<&str> = self.retired_encryption_keys.iter().map(|entry| entry.0.as_str()).collect();
+        let retired = self.list_retired_encryption_keys();
         let entries = encryption::split_entries(encryption::extract_entries(config)?);
         let current = entries.enumerate().filter(|(index, entry)| *index == 0 || !retired.contains(entry));
         let mut entries: Vec<&str> = current.map(|(_, entry)| entry).collect();
@@ -298,7 +304,22 @@ impl KeyRing {
     }
 
     pub fn has_retired_encryption_keys(&self) -> bool {
-        !self.retired_encryption_keys.is_empty()
+        !self.list_retired_encryption_keys().is_empty()
+    }
+
+    /// One that the machine's stage has left counts at once.
+    fn list_retired_encryption_keys(&self) -> Vec<&str> {
+        let left = match self.stage {
+            KeyStage::Old => self.new.get(&SharedKey::Encryption),
+            KeyStage::Drop => self.old.get(&SharedKey::Encryption),
+            KeyStage::Trust | KeyStage::Use => None,
+        };
+        let mut retired: Vec<&str> = self.retired_encryption_keys.iter().map(|entry| entry.0.as_str()).collect();
+        for entry in left.into_iter().flat_map(|pair| encryption::split_entries(&pair.secret.0)) {
+            retired.retain(|known| *known != entry);
+            retired.push(entry);
+        }
+        retired
     }
 }
 

@@ -97,3 +97,22 @@ fn damage_is_found_without_quoting_a_key() {
     let newer = json.replace("\"format\":1", "\"format\":2");
     assert!(matches!(KeyRing::parse(newer.as_bytes()), Err(ReadError::Newer(_))));
 }
+
+#[test]
+fn replacement_that_the_cluster_never_learns_of_leaves_the_position() {
+    let mut ring = KeyRing::default();
+    prepare(&mut ring, 1, false);
+    assert_eq!(ring.position_of_files(), KeyPosition::default());
+    ring.enter(KeyStage::Drop, [7; 32]);
+    ring.local.has_restored_data = true;
+    let config = ring.revise_encryption(&read_file(&ring, paths::ENCRYPTION_CONFIG)).unwrap();
+    assert_eq!(list_key_names(&config), ["key2", "key1"], "a restore may come before the old key is retired");
+    ring.retire(1);
+    let ended = ring.position();
+    for _ in 0..2 {
+        prepare(&mut ring, 2, false);
+        assert_eq!(ring.position_of_files(), ended);
+    }
+    ring.enter(KeyStage::Trust, [7; 32]);
+    assert!(ring.position_of_files() == ring.position() && ring.position().digest != ended.digest);
+}

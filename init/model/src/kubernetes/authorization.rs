@@ -40,10 +40,13 @@ pub enum RevokedCertificates {
     /// Those with one of these names, except the ones issued since, which have `valid_uid`. Names also select the
     /// certificates of releases that set no UID.
     Names { names: Vec<String>, valid_uid: Option<String> },
+    /// None is valid any more. But an older snapshot would let their holder get new ones.
+    Expired,
 }
 
 pub fn render_files(revocations: &[Revocation]) -> [RenderedFile; 2] {
-    let chunks = revocations.chunks(REVOCATIONS_PER_AUTHORIZER).enumerate();
+    let due = Vec::from_iter(revocations.iter().filter(|it| it.certificates != RevokedCertificates::Expired));
+    let chunks = due.chunks(REVOCATIONS_PER_AUTHORIZER).enumerate();
     let mut authorizers: Vec<Value> = chunks.map(|(index, chunk)| build_authorizer(index, chunk)).collect();
     authorizers.extend([json!({"type": "Node", "name": "node"}), json!({"type": "RBAC", "name": "rbac"})]);
     let config = json!({
@@ -62,7 +65,7 @@ pub fn render_files(revocations: &[Revocation]) -> [RenderedFile; 2] {
         .map(|(path, value)| RenderedFile::private(path, yaml::to_string(&value)))
 }
 
-fn build_authorizer(index: usize, revocations: &[Revocation]) -> Value {
+fn build_authorizer(index: usize, revocations: &[&Revocation]) -> Value {
     let (mut uids, mut all_names, mut valid_uids) = (Vec::new(), Vec::new(), Vec::new());
     for revocation in revocations {
         match &revocation.certificates {
@@ -71,6 +74,7 @@ fn build_authorizer(index: usize, revocations: &[Revocation]) -> Value {
                 all_names.extend(names);
                 valid_uids.extend(valid_uid);
             }
+            RevokedCertificates::Expired => {}
         }
     }
     // A list of strings in JSON is one in CEL.

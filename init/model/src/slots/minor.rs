@@ -88,6 +88,19 @@ impl Slots {
         Ok(())
     }
 
+    /// Returns the lowest allowed release that even a restore from before the finish leaves.
+    pub fn find_lasting_minimum(&self) -> Option<ReleaseVersion> {
+        self.before_finish.map_or(self.lowest_allowed, |before| before.lowest_allowed)
+    }
+
+    /// Raises the lowest allowed release so that no restore lowers it again.
+    pub fn raise_lasting_minimum(&mut self, lowest: ReleaseVersion) {
+        self.raise_lowest_allowed(lowest);
+        if let Some(before) = &mut self.before_finish {
+            before.lowest_allowed = before.lowest_allowed.max(Some(lowest));
+        }
+    }
+
     /// Lowers the lowest allowed release if this snapshot is from before the finish. Returns the release of that time.
     pub fn undo_finish(&mut self, snapshot: u32) -> Option<ReleaseVersion> {
         self.slots.values_mut().filter_map(|content| content.minor.as_mut()).for_each(|minor| minor.requested = None);
@@ -125,6 +138,10 @@ mod tests {
         slots.finish_minor_upgrade(Slot::A, new, 4).unwrap();
         slots.finish_minor_upgrade(Slot::A, new, 5).unwrap();
         assert_eq!((slots.undo_finish(5), slots.lowest_allowed), (None, Some(new)));
+        let mut with_new_keys = slots.clone();
+        with_new_keys.raise_lasting_minimum(new);
+        with_new_keys.undo_finish(4);
+        assert_eq!((with_new_keys.lowest_allowed, slots.find_lasting_minimum()), (Some(new), Some(old)));
         assert_eq!((slots.undo_finish(4), slots.lowest_allowed), (Some(old), Some(old)));
         slots.leave_minor_version(old, "restored", 0);
         assert_eq!(slots.current, None);

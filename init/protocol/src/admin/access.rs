@@ -4,6 +4,7 @@
 use model::certificates::AdminRole::{self, Admin, Operator, Reader};
 use model::cluster_upgrade::commands::UpgradeCommand;
 use model::exit::{CommandError, Exit};
+use model::slots::UpgradeOptions;
 
 use crate::admin::AdminRequest;
 use crate::admin::inspection::Inspection;
@@ -76,6 +77,8 @@ impl MaintenanceRequest {
             | Self::Volume { action: VolumeAction::List } | Self::Keys { action: Keys::Status }
             // A text of the cluster's settings can't have a password.
             | Self::Settings { action: Settings::Get | Settings::Status | Settings::Diff { .. } } => Reader,
+            // An older release may accept revoked certificates, and only force goes below the latest one.
+            Self::Upgrade { options: UpgradeOptions { force: true, .. }, .. } | Self::Rollback { force: true, .. } => Admin,
             Self::Upgrade { .. }
             | Self::Rollback { .. }
             | Self::ReleaseVerify {}

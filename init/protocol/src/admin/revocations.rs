@@ -1,7 +1,9 @@
 //! Finds the certificates to refuse, from the cluster's records of admins, users and removed nodes.
 
+use std::cmp::Reverse;
+
 use model::certificates::{AdminRole, DAY, UnixSeconds};
-use model::cluster_records::objects::{ConfigMapData, KIND_LABEL, REMOVAL_KIND};
+use model::cluster_records::objects::{ConfigMapData, KIND_LABEL, REMOVAL_KIND, read_removal_time};
 use model::kubernetes::addons::removed_nodes;
 use model::kubernetes::authorization::{Revocation, RevokedCertificates};
 use model::newer_data::ReadError;
@@ -12,6 +14,9 @@ use crate::admin::user::{USER_KIND, is_name_of_component};
 
 /// The kinds of the records that [`list_revocations`] reads.
 pub const RECORD_KINDS: [&str; 3] = [ADMIN_KIND, USER_KIND, REMOVAL_KIND];
+
+/// The latest of the removals whose certificates have expired. One is enough for a restore to ask.
+const MAX_EXPIRED: usize = 20;
 
 /// Returns the revocations in order. Damaged records are left out, as they are in the lists of admins and users.
 ///
@@ -31,6 +36,12 @@ pub fn list_revocations(records: &[Value], now: UnixSeconds) -> Result<Vec<Revoc
             Err(newer) => return Err(newer),
         }
     }
+    revocations.sort_by_key(|revocation| Reverse(revocation.since));
+    let mut expired = 0;
+    revocations.retain(|revocation| {
+        expired += usize::from(revocation.certificates == RevokedCertificates::Expired);
+        expired <= MAX_EXPIRED || revocation.certificates != RevokedCertificates::Expired
+    });
     revocations.sort();
     Ok(revocations)
 }
@@ -59,10 +70,13 @@ fn revoke_user(user: UserObject, now: UnixSeconds) -> Option<Revocation> {
 }
 
 fn revoke_node(removal: &Value, now: UnixSeconds) -> Option<Revocation> {
-    let (since, uid) = removed_nodes::read_removal(removal, now)?;
+    let (since, certificates) = match removed_nodes::read_removal(removal, now) {
+        Some((since, uid)) => (since, RevokedCertificates::Uid(uid)),
+        None => (read_removal_time(removal)?, RevokedCertificates::Expired),
+    };
     let data = ConfigMapData::new(removal);
     // A control plane's key is also removed when it is replaced.
     let kind = if data.text("role") == Ok("control-plane") { "a former node key of" } else { "the node" };
     let holder = format!("{kind} {}", data.text("name").unwrap_or_default());
-    Some(Revocation { holder, since, certificates: RevokedCertificates::Uid(uid) })
+    Some(Revocation { holder, since, certificates })
 }

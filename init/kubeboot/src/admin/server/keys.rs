@@ -54,7 +54,9 @@ pub(super) fn handle_action(
             }
             KeysAction::PlanFinish => {
                 let (object, nodes) = cluster.read_state()?;
-                let trusted_since = object.state.keys.as_ref().and_then(|rollout| rollout.trusted_since);
+                // Until the last step, pods get both authorities, and after a theft that is one too many.
+                let routine = object.state.keys.as_ref().filter(|rollout| !rollout.replacement.is_after_theft);
+                let trusted_since = routine.and_then(|rollout| rollout.trusted_since);
                 let dependants = list_dependants(&cluster.api, &object.state, trusted_since)?;
                 return Ok(json!(KeyPlan::for_finish(&object.state, &nodes, dependants)));
             }

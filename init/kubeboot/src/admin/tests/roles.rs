@@ -48,6 +48,7 @@ operator $M "steer-upgrade", "command": "finish"
 operator $M "steer-upgrade", "command": "roll-back"
 operator $M "steer-upgrade", "command": {"override": {"node": "one", "reason": "lost"}}
 operator $M "steer-upgrade", "command": {"configure": {}}
+admin $M "rollback", "reboot": false, "force": true
 admin "inspect", "command": "recovery-key", "json": false
 admin "token-create", "role": "worker", "key": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=", "ttl": 60, "uses": null
 admin "token-revoke", "id": "0123456789"

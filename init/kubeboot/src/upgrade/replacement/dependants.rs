@@ -40,7 +40,7 @@ fn has_old_authority(pod: &Pod, time: UnixSeconds) -> bool {
         && starts.any(|start| start.unix() <= time)
 }
 
-/// `trusted_since` is none before the new authority exists.
+/// Without `trusted_since`, every pod that has the cluster's authority counts as old.
 pub fn list_dependants(
     api: &Arc<ApiClient>,
     state: &UpgradeState,

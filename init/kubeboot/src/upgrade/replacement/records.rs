@@ -1,6 +1,8 @@
 //! Keeps the control planes' records in step with their node keys, which change with the cluster's identity: a control
 //! plane's node key gets every other key by enrolment.
 
+use std::collections::BTreeMap;
+
 use model::certificates::shared_keys::SharedKey;
 use model::cluster_records::objects::NodeObject;
 use model::token::NodeRole;
@@ -23,14 +25,17 @@ pub fn repair_records(root: &SystemRoot, this_node: &ThisNode, store: &Enrolment
     {
         store.replace_node_key(&record, key_ring::read_node_key(root)?, now)?;
     }
-    let is_due = ring.local.has_restored_data && !ring.node_keys.is_empty();
-    let Some(&replaced_at) = ring.replaced_at.get(&SharedKey::Identity).filter(|_| is_due) else { return Ok(()) };
+    let replaced_at = ring.replaced_at.get(&SharedKey::Identity).filter(|_| ring.local.has_restored_data);
+    let Some(&replaced_at) = replaced_at else { return Ok(()) };
+    // Until the last step has ended, the ring does not know the others' keys. Only a theft is worth locking them out.
+    let may_remove = !ring.node_keys.is_empty() || ring.replacement.is_some_and(|it| it.is_after_theft);
     for node in list_control_planes(store)?.filter(|node| node.admitted_at <= replaced_at) {
         let own_key = (node.record.name == this_node.node.name).then(|| key_ring::read_node_key(root)).transpose()?;
         match own_key.or(ring.node_keys.get(&node.record.name).copied()) {
             Some(key) if key == node.record.public_key => {}
             Some(key) => store.replace_node_key(&node, key, now)?,
-            None => store.record_removal(&node.record, now)?,
+            None if may_remove => store.record_removal(&node.record, now)?,
+            None => {}
         }
     }
     Ok(())
@@ -38,7 +43,12 @@ pub fn repair_records(root: &SystemRoot, this_node: &ThisNode, store: &Enrolment
 
 /// Notes the control planes' node keys once all of them are new.
 pub(super) fn remember_node_keys(root: &SystemRoot, store: &EnrolmentStore) -> Result<(), HostError> {
-    let node_keys = list_control_planes(store)?.map(|node| (node.record.name, node.record.public_key)).collect();
+    let mut node_keys = BTreeMap::new();
+    for NodeObject { record, .. } in list_control_planes(store)? {
+        if !store.is_removed(&record.public_key)? {
+            node_keys.insert(record.name, record.public_key);
+        }
+    }
     key_ring::update_ring(root, |ring| {
         ring.node_keys = node_keys;
         Ok(())

@@ -62,11 +62,17 @@ pub fn begin_step(
 
 /// The API server stores an object again if it finds it under another key than its first, even for an empty patch. So no
 /// Secret's contents travel, and no other writer causes a conflict.
-fn rewrite_secrets(api: &ApiClient) -> Result<(), HostError> {
+pub(crate) fn rewrite_secrets(api: &ApiClient) -> Result<(), HostError> {
     let secrets = api.collect_metadata("/api/v1/secrets", |_| true)?;
     for ObjectMeta { namespace, name, .. } in &secrets {
-        let written = api.merge_patch(&format!("/api/v1/namespaces/{namespace}/secrets/{name}"), &json!({}));
-        not_found_to_none(written).context(format!("the Secret {namespace}/{name} can't be written anew"))?;
+        let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
+        let failure = format!("the Secret {namespace}/{name} can't be written anew");
+        let written = not_found_to_none(api.merge_patch(&path, &json!({}))).context(&failure)?;
+        // Admission also answers "not found" for a Secret that has outlived its namespace.
+        if written.is_none() && api.get_optional(&path).context(&failure)?.is_some() {
+            let fix = format!("kubectl create namespace {namespace}");
+            return Err(HostError::unexpected(format!("{failure} until its namespace exists again: {fix}")));
+        }
     }
     info!("{} Secrets are encrypted with the key that is in use", secrets.len());
     Ok(())
@@ -80,21 +86,20 @@ pub fn settle_stage(
     state: &UpgradeState,
     applied: KeyPosition,
 ) -> Result<(), HostError> {
-    let rollout = state.keys.as_ref().filter(|it| Some(it.replacement.digest) == key_ring::read_position(root).digest);
-    if this_node.is_control_plane() && applied.digest.or(rollout.map(|it| it.replacement.digest)).is_some() {
-        settle_control_plane(root, this_node, api, rollout, applied)?;
+    let find_rollout = |digest| state.keys.as_ref().filter(|it| Some(it.replacement.digest) == digest);
+    if let Some(digest) = key_ring::read_ring(root)?.position().digest.filter(|_| this_node.is_control_plane()) {
+        settle_control_plane(root, this_node, api, find_rollout(Some(digest)), applied)?;
     }
-    let Some(lowest) = rollout.and_then(|it| it.lowest_release).filter(|_| applied.stage == KeyStage::Drop) else {
-        return Ok(());
-    };
+    let lowest = find_rollout(applied.digest).and_then(|it| it.lowest_release);
+    let Some(lowest) = lowest.filter(|_| applied.stage == KeyStage::Drop) else { return Ok(()) };
     // A machine that has joined with an older release must keep a release to run, also after a failed upgrade.
     let status = read_release_status(root)?;
     if status.is_settled()
         && status.active.effective_version().is_ok_and(|own| own >= lowest)
-        && status.table.lowest_allowed < Some(lowest)
+        && status.table.find_lasting_minimum() < Some(lowest)
     {
         slot_table::update_slots(root, |slots| {
-            slots.raise_lowest_allowed(lowest);
+            slots.raise_lasting_minimum(lowest);
             Ok(())
         })?;
     }

@@ -15,7 +15,7 @@ use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, RolloutKind};
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::cluster_upgrade::{NodeFailure, UpgradeState};
-use crate::key_ring::{KeyPosition, KeyStage, Replacement};
+use crate::key_ring::{KeyPosition, KeyRing, KeyStage, Replacement};
 use crate::release::ReleaseVersion;
 use crate::slots::minor::MinorStep;
 use crate::slots::{LaterFields, UpgradeOptions};
@@ -85,12 +85,12 @@ pub enum KeyRefusal {
 impl KeyRollout {
     fn new(replacement: Replacement, target: KeyStage, number: u64, options: UpgradeOptions) -> Self {
         KeyRollout {
-            needs_rewrite: target == KeyStage::Use && replacement.keys.contains(&SharedKey::Encryption),
             replacement,
             target,
             number,
             options,
             is_undoing: false,
+            needs_rewrite: false,
             is_idle: false,
             trusted_since: None,
             lowest_release: None,
@@ -122,7 +122,7 @@ impl KeyRollout {
         // Only these two stages follow one that may have encrypted with the other key.
         let changes_key =
             matches!((self.target, target), (KeyStage::Trust, KeyStage::Use) | (KeyStage::Use, KeyStage::Trust));
-        self.needs_rewrite = changes_key && self.replacement.keys.contains(&SharedKey::Encryption);
+        self.needs_rewrite |= changes_key && self.replacement.keys.contains(&SharedKey::Encryption);
         (self.target, self.number, self.is_idle, self.has_canary_passed) = (target, number, false, false);
     }
 }
@@ -211,17 +211,21 @@ impl UpgradeState {
 
     pub fn undo_replacement(&mut self, nodes: &[ClusterNode], admin: &str, now: UnixSeconds) -> Result<(), KeyRefusal> {
         let rollout = self.find_open_replacement().ok_or(KeyRefusal::NotUnderWay)?;
-        let dropped = KeyPosition { digest: Some(rollout.replacement.digest), stage: KeyStage::Drop };
-        let has_dropped = |node: &ClusterNode| {
-            node.is_control_plane && node.find_keys_report().is_some_and(|it| it.position == dropped)
+        let is_at = |node: &ClusterNode, stage| {
+            let position = KeyPosition { digest: Some(rollout.replacement.digest), stage };
+            node.find_keys_report().is_some_and(|it| it.position == position)
         };
-        if rollout.target == KeyStage::Drop || nodes.iter().any(has_dropped) {
+        if rollout.target == KeyStage::Drop || nodes.iter().any(|it| it.is_control_plane && is_at(it, KeyStage::Drop)) {
             return Err(KeyRefusal::Dropping);
         }
+        // After a restore, nodes and Secrets may be ahead of the target.
+        let is_in_use = rollout.target == KeyStage::Use
+            || rollout.needs_rewrite
+            || nodes.iter().any(|node| is_at(node, KeyStage::Use));
         let number = self.record_event(now, &format!("a return to the old keys is requested by {admin}"));
         if let Some(rollout) = &mut self.keys {
             if !std::mem::replace(&mut rollout.is_undoing, true) {
-                rollout.aim_at(if rollout.target == KeyStage::Use { KeyStage::Trust } else { KeyStage::Old }, number);
+                rollout.aim_at(if is_in_use { KeyStage::Trust } else { KeyStage::Old }, number);
             }
             rollout.failure = None;
         }
@@ -230,13 +234,25 @@ impl UpgradeState {
 }
 
 impl UpgradeObject {
-    /// Takes the replacement from a control plane's ring, after the cluster's state was lost or restored. Nobody knows
-    /// any more whether it was being undone, so an admin decides.
-    pub fn adopt_replacement(&mut self, open: Option<(Replacement, KeyStage)>, now: UnixSeconds) {
-        self.state.keys = open.map(|(replacement, stage)| {
-            self.data.insert("paused".to_owned(), "true".to_owned());
-            let number = self.state.record_event(now, "a control plane is in a replacement of keys, which is paused");
-            KeyRollout::new(replacement, stage, number, UpgradeOptions::DEFAULT)
+    /// Takes the replacement from a control plane's ring, after the cluster's state was lost or restored. If it is open,
+    /// nobody knows any more whether it was being undone, so an admin decides. If it has ended there, other nodes may still
+    /// have to catch up, and take `lowest_release`.
+    pub fn adopt_replacement(&mut self, ring: &KeyRing, lowest_release: Option<ReleaseVersion>, now: UnixSeconds) {
+        self.state.keys = ring.replacement.clone().filter(|_| ring.stage != KeyStage::Old).map(|replacement| {
+            let text = match ring.is_open() {
+                true => {
+                    self.data.insert("paused".to_owned(), "true".to_owned());
+                    "a control plane is in a replacement of keys, which is paused"
+                }
+                false => "a control plane has kept the keys of the latest replacement",
+            };
+            let has_dropped = ring.stage == KeyStage::Drop;
+            KeyRollout {
+                needs_rewrite: !has_dropped && replacement.keys.contains(&SharedKey::Encryption),
+                is_idle: !ring.is_open(),
+                lowest_release: lowest_release.filter(|_| has_dropped),
+                ..KeyRollout::new(replacement, ring.stage, self.state.record_event(now, text), UpgradeOptions::DEFAULT)
+            }
         });
     }
 }

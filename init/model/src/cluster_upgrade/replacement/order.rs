@@ -86,7 +86,10 @@ pub(super) fn choose_next_nodes<'a>(
     check_holders(state, nodes)?;
     match &next.report {
         _ if config.is_paused => return Err(WaitReason::Paused),
-        _ if rollout.has_ended() && !config.is_window_open(now) => return Err(WaitReason::WindowClosed),
+        // A node that still accepts stolen keys can't wait for a window.
+        _ if rollout.has_ended() && !rollout.replacement.is_after_theft && !config.is_window_open(now) => {
+            return Err(WaitReason::WindowClosed);
+        }
         _ if state.has_lease(RolloutKind::Release) || state.has_settings_lease() => {
             return Err(WaitReason::OtherRollout);
         }

@@ -26,7 +26,7 @@ pub struct Dependants {
     pub secrets: Vec<String>,
     /// The Secrets of the type `kubernetes.io/service-account-token`.
     pub token_secrets: Vec<String>,
-    /// The pods that have the cluster's authority, and have run since before the new one was trusted.
+    /// The pods that may know only the old authority. After a theft, also those that know both.
     pub old_pods: Vec<String>,
     /// The pods that a kubelet's restart would end.
     pub ended_pods: Vec<String>,
@@ -77,7 +77,10 @@ impl KeyPlan {
         let Some(rollout) = state.find_open_replacement() else { return KeyPlan { refusals, ..KeyPlan::default() } };
         let (keys, is_after_theft) = (&rollout.replacement.keys, rollout.replacement.is_after_theft);
         let mut plan = KeyPlan { refusals, ..KeyPlan::new(keys, is_after_theft, dependants) };
-        let absent = nodes.iter().filter(|node| rollout.find_standing(node) != NodeStanding::Done);
+        let concerns_workers = keys.iter().any(|key| key.concerns_workers());
+        let absent = nodes
+            .iter()
+            .filter(|it| rollout.find_standing(it) != NodeStanding::Done || (concerns_workers && !it.is_ready));
         plan.absent_nodes = absent.map(|node| node.name.clone()).collect();
         let lowest = nodes.iter().filter_map(ClusterNode::find_effective_version).min();
         plan.notes
@@ -101,8 +104,8 @@ impl KeyPlan {
         let mut notes = Vec::new();
         if keys.contains(&CLUSTER_CA) {
             notes.push(format!(
-                "A program trusts the old authority until it reads its file again. These pods may know no other. They \
-                 keep working, but whoever has the old key can pose as the API to them until they restart: {}",
+                "A program trusts the old authority until it reads its file again. These pods keep working, but whoever \
+                 has the old key can pose as the API to them until you restart them after the last step: {}",
                 name_some(&dependants.old_pods)
             ));
         }
@@ -125,7 +128,7 @@ impl KeyPlan {
 
     fn note_absent_nodes(&mut self, is_after_theft: bool) {
         let way = match is_after_theft {
-            true => "each needs this once it runs: kubeboot keys readmit ADDRESS",
+            true => "each needs this if its console asks for it: kubeboot keys readmit ADDRESS",
             false => "they catch up by themselves",
         };
         if !self.absent_nodes.is_empty() {
@@ -157,7 +160,10 @@ fn list_steps_after_theft(dependants: &Dependants) -> Vec<String> {
         format!("Review the admins: {}", name_some(&dependants.admins)),
         format!("Review the keys that were added to sign releases: {}", name_some(&dependants.signing_keys)),
         "Review the nodes, role bindings, webhooks and workloads, which the thief may have added.".to_owned(),
-        format!("Change what these Secrets hold, because the disk has a copy: {}", name_some(&dependants.secrets)),
+        format!(
+            "The disk has a copy of these Secrets. Change what they hold, but only after the last step: {}",
+            name_some(&dependants.secrets)
+        ),
     ]
 }
 
@@ -166,7 +172,7 @@ fn list_losses(keys: &BTreeSet<SharedKey>, dependants: &Dependants) -> Vec<Strin
     if keys.contains(&CLUSTER_CA) {
         losses.push(
             "every kubeconfig from before step 2, and what the cluster has signed for a CertificateSigningRequest. \
-                     For a new one: kubeboot kubeconfig"
+             For a new one: kubeboot kubeconfig"
                 .to_owned(),
         );
         losses.push(format!(
@@ -179,8 +185,8 @@ fn list_losses(keys: &BTreeSet<SharedKey>, dependants: &Dependants) -> Vec<Strin
     }
     if keys.contains(&SharedKey::ServiceAccount) {
         losses.push(
-            "ServiceAccount tokens from before step 2. Pods get new ones, but a program must read its file again. \
-                     Give the new public key to outside services that verify tokens"
+            "ServiceAccount tokens from before step 2. Pods get new ones. Before the last step, restart programs that read \
+             theirs only once or request their own, such as calico-node, and give the new public key to outside services that verify tokens"
                 .to_owned(),
         );
         losses.push(format!(

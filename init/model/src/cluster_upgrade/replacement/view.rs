@@ -6,7 +6,7 @@ use crate::certificates::UnixSeconds;
 use crate::certificates::shared_keys::SharedKey;
 use crate::cluster_records::objects::format_time;
 use crate::cluster_upgrade::object::UpgradeObject;
-use crate::cluster_upgrade::order::{NodeStanding, WaitReason};
+use crate::cluster_upgrade::order::WaitReason;
 use crate::cluster_upgrade::replacement::KeyRollout;
 use crate::cluster_upgrade::replacement::order::choose_next_nodes;
 use crate::cluster_upgrade::report::ClusterNode;
@@ -91,11 +91,7 @@ fn describe_keys_of_node(state: &UpgradeState, node: &ClusterNode) -> NodeView {
         _ if view.holds_lease => return view,
         None => "-".to_owned(),
         Some(rollout) if rollout.failure.as_ref().is_some_and(|it| it.node == node.name) => "failed".to_owned(),
-        Some(rollout) => match rollout.find_standing(node) {
-            NodeStanding::Due(step) => format!("{step} is due"),
-            NodeStanding::PassedOver(reason) => format!("passed over: {reason}"),
-            NodeStanding::Done | NodeStanding::AwaitsFinish => "done".to_owned(),
-        },
+        Some(rollout) => rollout.find_standing(node).describe(),
     };
     NodeView { progress: limit_text(&progress), ..view }
 }

@@ -53,8 +53,7 @@ fn describe_settings_of_node(state: &UpgradeState, node: &ClusterNode) -> NodeVi
         None => "-".to_owned(),
         Some(rollout) if rollout.failure.as_ref().is_some_and(|it| it.node == node.name) => "failed".to_owned(),
         Some(rollout) => match rollout.find_standing(node) {
-            NodeStanding::Due(step) => format!("{step} is due"),
-            NodeStanding::PassedOver(reason) => format!("passed over: {reason}"),
+            standing @ (NodeStanding::Due(_) | NodeStanding::PassedOver(_)) => standing.describe(),
             _ if pending.is_empty() => "done".to_owned(),
             _ => format!("waits for a reboot: {pending}"),
         },

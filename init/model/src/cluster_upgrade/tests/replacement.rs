@@ -2,7 +2,7 @@ use crate::certificates::shared_keys::SharedKey;
 use crate::cluster_upgrade::replacement::plan::{Dependants, KeyPlan};
 use crate::cluster_upgrade::replacement::{KeyRefusal, KeysReport};
 use crate::cluster_upgrade::tests::*;
-use crate::key_ring::{KeyStage, Replacement};
+use crate::key_ring::{KeyPair, KeyRing, KeyStage, Replacement};
 
 const ALL_NODES: &str = "cp0 cp1 cp2 a3 a4+a5 a6";
 
@@ -112,4 +112,60 @@ fn older_node_is_named_and_older_releases_read_the_state() {
     let mut cluster = start_replacement(&[SharedKey::Identity]);
     (cluster.object.state.keys, cluster.report(5).keys, cluster.nodes[5].is_ready) = (None, None, false);
     assert_eq!(cluster.object.state.list_refusals_to_replace(&cluster.nodes), [KeyRefusal::ReleaseTooOld("a5".into())]);
+}
+
+/// Returns a ring with the digest that the sample cluster replaces.
+fn build_ring(stage: KeyStage, is_open: bool) -> KeyRing {
+    let (mut ring, keys) = (KeyRing::default(), || SharedKey::ALL.map(|key| (key, KeyPair::default())).into());
+    ring.prepare(keys(), keys(), true);
+    ring.enter(stage, [7; 32]);
+    if !is_open {
+        ring.retire(0);
+    }
+    ring.replacement.iter_mut().for_each(|replacement| replacement.digest = NEW);
+    ring
+}
+
+#[test]
+fn undo_after_a_restore_rewrites_secrets_before_the_new_key_goes() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    cluster.run(6);
+    cluster.object.state.leases.clear();
+    cluster.object.adopt_replacement(&build_ring(KeyStage::Trust, true), None, 0);
+    cluster.object.state.undo_replacement(&cluster.nodes, "ann", 0).unwrap();
+    cluster.command(UpgradeCommand::Resume).unwrap();
+    assert_eq!(cluster.advance(), "cp0");
+    assert_eq!(cluster.object.state.leases["cp0"].step, NodeStep::RewriteSecrets);
+    cluster.run(30);
+    assert_eq!(cluster.list_stages(), [KeyStage::Old; 7]);
+}
+
+#[test]
+fn restore_during_the_last_step_lets_the_other_nodes_end_it() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    cluster.run(30);
+    cluster.nodes[6].is_ready = false;
+    let plan = KeyPlan::for_finish(&cluster.object.state, &cluster.nodes, Dependants::default());
+    assert_eq!(plan.absent_nodes, ["a6"], "it has gone off after its second step");
+    cluster.nodes[6].is_ready = true;
+    cluster.finish_replacement();
+    cluster.run(3);
+    cluster.object.state.leases.clear();
+    cluster.object.adopt_replacement(&build_ring(KeyStage::Drop, false), Some(cluster.old), 0);
+    cluster.run(30);
+    assert_eq!(cluster.list_stages(), [KeyStage::Drop; 7]);
+    assert_eq!(cluster.object.state.keys.as_ref().unwrap().lowest_release, Some(cluster.old));
+}
+
+#[test]
+fn rollback_waits_until_the_replacement_is_undone() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    let replacement = cluster.object.state.keys.take();
+    cluster.start(false);
+    cluster.run(30);
+    cluster.object.state.keys = replacement;
+    assert_eq!(cluster.command(UpgradeCommand::RollBack), Err(CommandRefusal::ReplacingKeys));
+    cluster.object.state.undo_replacement(&cluster.nodes, "ann", 0).unwrap();
+    cluster.run(30);
+    assert_eq!(cluster.command(UpgradeCommand::RollBack), Ok(()));
 }
