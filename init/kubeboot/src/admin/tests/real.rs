@@ -135,7 +135,7 @@ fn admins_manage_two_control_planes_with_a_real_api_server() {
     check_admin_kubeconfig(&cluster);
     check_user_permissions(&cluster);
     roles::check_kubeconfigs_of_roles(&cluster);
-    roles::check_secret_without_namespace(&cluster.admin_api);
+
     roles::check_revocations(&cluster, &root);
 }
 

@@ -62,13 +62,13 @@ pub fn begin_step(
 
 /// The API server stores an object again if it finds it under another key than its first, even for an empty patch. So no
 /// Secret's contents travel, and no other writer causes a conflict.
-pub(crate) fn rewrite_secrets(api: &ApiClient) -> Result<(), HostError> {
+fn rewrite_secrets(api: &ApiClient) -> Result<(), HostError> {
     let secrets = api.collect_metadata("/api/v1/secrets", |_| true)?;
     for ObjectMeta { namespace, name, .. } in &secrets {
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
         let failure = format!("the Secret {namespace}/{name} can't be written anew");
         let written = not_found_to_none(api.merge_patch(&path, &json!({}))).context(&failure)?;
-        // Admission also answers "not found" for a Secret that has outlived its namespace.
+        // Before Kubernetes 1.37, admission also answers "not found" for a Secret that has outlived its namespace.
         if written.is_none() && api.get_optional(&path).context(&failure)?.is_some() {
             let fix = format!("kubectl create namespace {namespace}");
             return Err(HostError::unexpected(format!("{failure} until its namespace exists again: {fix}")));
@@ -154,4 +154,27 @@ fn withdraw_authorities(root: &SystemRoot, api: &ApiClient) -> Result<(), HostEr
         "requestheader-client-ca-file": read(CertificateAuthority::FrontProxy)?,
     });
     Ok(not_found_to_none(api.merge_patch(EXTENSION_AUTHENTICATION_PATH, &json!({"data": data}))).map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::api_client::fake_server::{create_authority, create_client, start_server};
+    use crate::upgrade::replacement::steps::*;
+
+    /// Rewrites one Secret whose patch finds nothing, and which a GET then answers with this status.
+    fn rewrite_missing_secret(status: u16) -> Result<(), HostError> {
+        let (authority, secret) = (create_authority(), json!({"metadata": {"namespace": "stuck", "name": "left"}}));
+        let script = vec![(200, json!({"metadata": {}, "items": [secret]})), (404, json!({})), (status, secret)];
+        let (address, server) = start_server(&authority, script);
+        let result = rewrite_secrets(&create_client(&authority, &address));
+        server.join().unwrap();
+        result
+    }
+
+    #[test]
+    fn deleted_secret_is_passed_over_and_one_without_a_namespace_is_named() {
+        assert_eq!(rewrite_missing_secret(404), Ok(()));
+        let error = rewrite_missing_secret(200).unwrap_err().to_string();
+        assert!(error.contains("stuck/left") && error.ends_with("kubectl create namespace stuck"), "{error}");
+    }
 }

@@ -8,7 +8,6 @@ use protocol::admin::revocations::list_revocations;
 use crate::admin::tests::real::*;
 use crate::api_client::config_maps::CONFIG_MAPS_PATH;
 use crate::enrolment::store::EnrolmentStore;
-use crate::upgrade::replacement::steps::rewrite_secrets;
 
 const DORA: u8 = 9;
 
@@ -114,21 +113,4 @@ pub(super) fn check_revocations(cluster: &RealCluster, root: &SystemRoot) {
     let later = list_revocations(&records, clock::unix_seconds() + 100 * DAY).unwrap();
     let expired = later.iter().filter(|it| it.certificates == RevokedCertificates::Expired);
     assert_eq!(Vec::from_iter(expired.map(|it| it.holder.as_str())), ["the node w-1"], "a restore still names it");
-}
-
-/// A namespace whose finalizer was removed by hand leaves its Secrets in etcd.
-pub(super) fn check_secret_without_namespace(api: &ApiClient) {
-    let create_namespace = || api.post("/api/v1/namespaces", &json!({"metadata": {"name": "stuck"}})).unwrap();
-    create_namespace();
-    api.post("/api/v1/namespaces/stuck/secrets", &json!({"metadata": {"name": "left"}})).unwrap();
-    api.delete("/api/v1/namespaces/stuck").unwrap();
-    let mut namespace = api.get("/api/v1/namespaces/stuck").unwrap();
-    namespace["spec"] = json!({"finalizers": []});
-    api.put("/api/v1/namespaces/stuck/finalize", &namespace).unwrap();
-    let patch = || api.merge_patch("/api/v1/namespaces/stuck/secrets/left", &json!({}));
-    await_status("the namespace to be gone", 404, || patch().map(drop).map_err(|error| error.status()));
-    let error = rewrite_secrets(api).unwrap_err().to_string();
-    assert!(error.contains("stuck/left") && error.ends_with("kubectl create namespace stuck"), "{error}");
-    create_namespace();
-    rewrite_secrets(api).unwrap();
 }
