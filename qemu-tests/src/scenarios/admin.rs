@@ -51,7 +51,7 @@ fn check_admin_access(env: &mut TestEnvironment) -> Result<()> {
     let client = AdminClient::new(env, &founder.kubectl, &tokens)?;
     let result = await_node_ready(&founder.kubectl, WORKER, &*worker)
         .and_then(|()| check_users_and_tokens(&client, &founder.kubectl, &ann))
-        .and_then(|()| check_adding_and_removing_admins(&client, &ann, &bob))
+        .and_then(|()| check_adding_and_removing_admins(&client, &founder.kubectl, &ann, &bob))
         .and_then(|()| check_unknown_key_is_rejected(&client, &ann, &eve))
         .and_then(|()| check_support_bundle_has_no_secrets(&client, &ann, &tokens))
         .and_then(|()| check_no_secret_is_readable(&founder.kubectl, FOUNDER, NodeRole::ControlPlane, &tokens))
@@ -73,7 +73,7 @@ fn check_worker_admin_access(env: &mut TestEnvironment) -> Result<()> {
     let mut founder = env.await_ready(machine)?;
     let client = AdminClient::new(env, &founder.kubectl, &tokens)?;
     let result = await_node_ready(&founder.kubectl, WORKER, &*worker)
-        .and_then(|()| check_adding_and_removing_admins(&client, &ann, &bob))
+        .and_then(|()| check_adding_and_removing_admins(&client, &founder.kubectl, &ann, &bob))
         .and_then(|()| check_worker_answers_only_admins(&client, &ann, &bob, &eve));
     result.inspect_err(|_| founder.kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
     // A worker's logs are needed most when no control plane is available.
@@ -268,7 +268,7 @@ fn check_users_and_tokens(client: &AdminClient, kubectl: &Kubectl, ann: &Path) -
 }
 
 /// Adds and removes a second admin, and checks that the last one can't be removed.
-fn check_adding_and_removing_admins(client: &AdminClient, ann: &Path, bob: &Path) -> Result<()> {
+fn check_adding_and_removing_admins(client: &AdminClient, kubectl: &Kubectl, ann: &Path, bob: &Path) -> Result<()> {
     ensure!(
         client.run(bob, &["status"])?.exit_code == Some(REJECTED_EXIT_CODE),
         "a key was accepted before it was added"
@@ -284,7 +284,11 @@ fn check_adding_and_removing_admins(client: &AdminClient, ann: &Path, bob: &Path
         status.stdout,
         status.stderr
     );
-    // Also removes the other admin of the kernel command line, so that one admin is left.
+    // Also removes the other admin of the kernel command line, so that one admin is left. That revokes the test's
+    // kubeconfig, so Ann's takes its place.
+    let fresh = client.folder.join("kubeconfig-new");
+    client.run_ok(ann, &["kubeconfig", "--out", &fresh.to_string_lossy()])?;
+    fs::rename(fresh, &kubectl.kubeconfig)?;
     let admins: Value = serde_json::from_str(&admins).with_context(|| format!("admin list answered: {admins}"))?;
     let entries = admins.as_array().map(Vec::as_slice).unwrap_or_default();
     let fingerprints: Vec<&str> = entries.iter().filter_map(|admin| admin["fingerprint"].as_str()).collect();
