@@ -18,6 +18,7 @@ use protocol::mesh::MeshKey;
 use crate::enrolment::client::{self as enrolment_client, EnrolmentClient, list_known_servers};
 use crate::etcd::{MembershipReply, hand_over_api_address};
 use crate::node::execute::EnrolmentResult;
+use crate::node::lock::lock_node_files;
 use crate::node::{ThisNode, admin_cache, joined_node_files, node_files};
 use crate::sys::error::{Context, HostError};
 use crate::sys::root::SystemRoot;
@@ -83,7 +84,7 @@ fn describe_steps(steps: &[PlanStep]) -> Vec<String> {
 
 /// Requests what is due from a control plane, authenticated by the node key.
 fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult, HostError> {
-    let _lock = node_files::lock_node_files(root)?;
+    let _lock = lock_node_files(root)?;
     let spec = build_joined_node_spec(this_node);
     let steps = plan_joined_node(
         &spec,
@@ -120,7 +121,7 @@ fn renew_worker(root: &SystemRoot, this_node: &ThisNode) -> Result<RenewalResult
 /// # Errors
 /// A message. The known addresses stay unchanged.
 pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
-    let _lock = node_files::lock_node_files(root)?;
+    let _lock = lock_node_files(root)?;
     let steps = plan_grant_refresh("no API server answers at the known addresses");
     let enrolment = request_new_grant(root, this_node, list_known_servers(root, &this_node.settings.join))?;
     joined_node_files::execute_steps(root, &steps, Some(&enrolment), |_, _| {}).map_err(HostError::from)
@@ -128,7 +129,7 @@ pub fn refresh_api_endpoints(root: &SystemRoot, this_node: &ThisNode) -> Result<
 
 /// Has a control plane renew all certificates of this worker, and bring the authorities and identities of its stage.
 pub fn refresh_worker_keys(root: &SystemRoot, this_node: &ThisNode) -> Result<(), HostError> {
-    let _lock = node_files::lock_node_files(root)?;
+    let _lock = lock_node_files(root)?;
     let (leaves, reason) = (LeafCertificate::OF_EVERY_NODE.into(), "the cluster replaces keys".to_owned());
     let enrolment = request_new_grant(root, this_node, list_known_servers(root, &this_node.settings.join))?;
     let steps = [PlanStep::RenewEnrolment { leaves, reason }, PlanStep::Flush];

@@ -44,6 +44,7 @@ pub use reporter::{BootReporter, build_state_error};
 use crate::etcd::{self, snapshots};
 use crate::machine::event_log::EventWriter;
 use crate::machine::{cni, mounts, os, sysctls, volume_disk};
+use crate::node::lock::lock_node_files;
 use crate::node::{key_ring, never_ready, node_files};
 use crate::sources::late_volumes;
 use crate::sys::error::{Context, HostError};
@@ -128,7 +129,7 @@ fn set_up_node(root: &SystemRoot, reporter: &mut BootReporter) -> Result<Exit, C
         reporter.note(&format!("can't set the host name {name}: {error}"));
     }
     prepare_disks(root, settings).iter().for_each(|problem| reporter.note(problem));
-    let lock = node_files::lock_node_files(root).map_err(build_setup_error)?;
+    let lock = lock_node_files(root).map_err(build_setup_error)?;
     key_ring::prepare_keys(root).map_err(build_setup_error)?;
     if context.knows_cluster_settings() {
         // containerd and the local image need no certificate, so they start while certificates are created.

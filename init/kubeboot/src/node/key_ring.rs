@@ -15,7 +15,7 @@ use model::token::Seed;
 use zeroize::Zeroizing;
 
 use crate::node::keys::{self, CertificateSigner, Ed25519Key};
-use crate::node::node_files::lock_node_files;
+use crate::node::lock::lock_node_files;
 use crate::node::revision::write_volatile_json;
 use crate::sys::error::{Context, HostError};
 use crate::sys::files::file_batch::FileBatch;

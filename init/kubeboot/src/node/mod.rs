@@ -6,6 +6,7 @@ pub mod execute;
 pub mod joined_node_files;
 pub mod key_ring;
 pub mod keys;
+pub mod lock;
 pub mod mesh_key;
 pub mod never_ready;
 pub mod node_files;

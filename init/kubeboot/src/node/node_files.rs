@@ -2,7 +2,6 @@
 //! renders the configuration files. Boot and the agent's renewals use the same code.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::time::Duration;
 
 use model::certificates::{AdminKey, CertificateAuthority, admin};
@@ -12,31 +11,15 @@ use model::paths;
 use model::plan::{self, ControlPlaneSpec, ObservedFiles, PlanStep};
 use model::timeline::EventKind;
 use model::token::Seed;
-use nix::fcntl::{Flock, FlockArg};
 use sha2::{Digest, Sha256};
 
 use crate::node::execute::{PlanExecutor, StepError};
+use crate::node::lock::lock_node_files;
 use crate::node::observe;
 use crate::sys::error::{Context, HostError};
 use crate::sys::files::file_batch::FileBatch;
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files};
-
-/// Locked by the process that changes the node's files, so that boot and agent never change them at the same
-/// time.
-const LOCK_FILE: &str = "/run/kubeboot/files.lock";
-
-/// Locks the node's files until the result is dropped. Waits while another process holds the lock.
-///
-/// # Errors
-/// `/run/kubeboot` does not exist.
-pub fn lock_node_files(root: &SystemRoot) -> Result<Flock<std::fs::File>, HostError> {
-    let lock = || -> io::Result<_> {
-        let file = std::fs::File::options().create(true).append(true).open(root.path(LOCK_FILE))?;
-        Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
-    };
-    lock().context(format!("can't lock {LOCK_FILE}"))
-}
 
 /// Reads every file that the plan of a control plane depends on.
 pub fn observe_node_files(root: &SystemRoot, spec: &ControlPlaneSpec) -> ObservedFiles {
