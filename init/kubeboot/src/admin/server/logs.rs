@@ -13,6 +13,9 @@ use crate::sys::root::SystemRoot;
 
 pub(super) const SUMMARY: &str = "The logs can't be shown";
 
+/// systemd forgets these units when they end, and their journal stays.
+const TRANSIENT_UNITS: [&str; 4] = ["kubeboot-reconfigure", "kubeboot-rejoin", "kubeboot-waiting", "kubeboot-watchdog"];
+
 /// The fields of [`protocol::admin::AdminRequest::Logs`].
 pub(super) struct LogRequest<'a> {
     pub name: Option<&'a str>,
@@ -32,7 +35,7 @@ pub(super) fn write_logs(
     let Some(name) = request.name else { return write_journal(programs, None, request, since, sink) };
     let own = select_own_containers(Some(name));
     let (is_own, unit) = (!own.is_empty(), if name == "flannel" { "flanneld" } else { name });
-    if !is_own && !(programs.is_unit_unknown)(unit) {
+    if !is_own && (TRANSIENT_UNITS.contains(&unit.trim_end_matches(".service")) || !(programs.is_unit_unknown)(unit)) {
         return write_journal(programs, Some(unit), request, since, sink);
     }
     let selectors = if is_own { own } else { vec![ContainerSelector::in_system_namespace(name)] };

@@ -175,3 +175,10 @@ fn support_bundle_has_the_ends_of_both_runs_and_no_log_of_a_user() {
     }
     assert!(["abc123", "long ago", "of a user", "pods/coredns"].iter().all(|part| !bundle.contains(part)));
 }
+
+#[test]
+fn journal_of_a_transient_unit_is_read_after_its_end() {
+    let cluster = TestCluster::with_programs(Programs { is_unit_unknown: |_| true, ..fake_programs() });
+    let (text, _) = cluster.request(ADA, &build_request("kubeboot-reconfigure", 5, LogFilter::default())).unwrap();
+    assert!(text.ends_with(" --unit=kubeboot-reconfigure\n"), "{text}");
+}
