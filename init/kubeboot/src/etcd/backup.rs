@@ -97,12 +97,7 @@ fn write_archive(
     for (path, _) in list_backup_files() {
         archive.append_path_with_name(root.path(path), &path[1..]).context(path)?;
     }
-    let ring = key_ring::read_ring(root)?;
-    if ring.replacement.is_some() {
-        let mut ring = ring.without_local_state();
-        // A step of the replacement may have changed some of the files above.
-        ring.local.needs_install = ring.is_open();
-        let json = ring.to_json();
+    if let Some(json) = key_ring::read_ring(root)?.encode_for_backup() {
         append_entry(&mut archive, &paths::KEY_RING[1..], json.len() as u64, json.as_slice())?;
     }
     append_entry(&mut archive, BACKUP_SNAPSHOT, snapshot.length, snapshot)?;

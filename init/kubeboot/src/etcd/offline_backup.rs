@@ -7,6 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
+use model::key_ring::KeyRing;
+use model::newer_data::ReadError;
 use model::records::ClusterRecord;
 use model::settings::{Role, shared};
 use model::token::Seed;
@@ -42,6 +44,7 @@ pub fn write_offline_backup(var: &Path, output: impl Write) -> Result<ClusterRec
         };
         entries.push((&path[1..], contents));
     }
+    entries.extend(read_key_ring(&var)?.encode_for_backup().map(|json| (&paths::KEY_RING[1..], json)));
     let snapshot = read_as_snapshot(open_file(&var, paths::ETCD_DATABASE)?);
     let (length, snapshot) = snapshot.context(locate_file(&var, paths::ETCD_DATABASE).display())?;
     let mut archive = tar::Builder::new(output);
@@ -50,6 +53,17 @@ pub fn write_offline_backup(var: &Path, output: impl Write) -> Result<ClusterRec
     }
     append_entry(&mut archive, BACKUP_SNAPSHOT, length, snapshot)?;
     Ok(archive.finish().map(|()| cluster)?)
+}
+
+/// A damaged ring counts as none, as it does on the machine.
+fn read_key_ring(var: &Path) -> Result<KeyRing, HostError> {
+    if !locate_file(var, paths::KEY_RING).metadata().is_ok_and(|file| file.len() > 0) {
+        return Ok(KeyRing::default());
+    }
+    match KeyRing::parse(&read_small_file(var, paths::KEY_RING)?) {
+        Err(newer @ ReadError::Newer(_)) => Err(HostError::unexpected(newer)),
+        ring => Ok(ring.unwrap_or_default()),
+    }
 }
 
 /// Returns the length and the bytes of a snapshot: etcd's database, and then its SHA-256 digest. Changes that are only

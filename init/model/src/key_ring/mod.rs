@@ -165,6 +165,13 @@ impl KeyRing {
         KeyRing { local: LocalState::default(), ..self.clone() }
     }
 
+    /// Returns the ring for a backup, if there was a replacement. A step may have changed some of the backup's other
+    /// files, so a restore derives them again.
+    pub fn encode_for_backup(&self) -> Option<Zeroizing<Vec<u8>>> {
+        let local = LocalState { needs_install: self.is_open() || self.local.needs_install, ..LocalState::default() };
+        self.replacement.is_some().then(|| KeyRing { local, ..self.clone() }.to_json())
+    }
+
     /// Begins a replacement. No file changes until the next stage.
     pub fn prepare(&mut self, old: KeySet, new: KeySet, is_after_theft: bool) -> Replacement {
         let replacement =

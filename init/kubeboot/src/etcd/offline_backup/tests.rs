@@ -1,15 +1,25 @@
 use std::path::PathBuf;
 
-use crate::etcd::offline_backup::*;
-use crate::sys::sample::create_older_machine;
+use model::certificates::shared_keys::SharedKey;
+use model::key_ring::{KeyRing, KeyStage};
 
-/// Changes a complete `/var`, and returns why no backup is made of it.
-fn find_error<T>(change: impl FnOnce(&dyn Fn(&str) -> PathBuf) -> T) -> String {
-    let (_folder, root) = create_older_machine();
+use crate::etcd::backup::unpack_backup;
+use crate::etcd::offline_backup::*;
+use crate::node::key_ring;
+use crate::sys::root::SystemRoot;
+use crate::sys::sample::{create_older_machine, create_test_machine};
+
+fn create_database(root: &SystemRoot) {
     std::fs::create_dir_all(root.path(paths::ETCD_DATABASE_FOLDER)).unwrap();
     let mut database = [0; 4096];
     database[16..20].copy_from_slice(&[0xED, 0xDA, 0x0C, 0xED]);
     std::fs::write(root.path(paths::ETCD_DATABASE), database).unwrap();
+}
+
+/// Changes a complete `/var`, and returns why no backup is made of it.
+fn find_error<T>(change: impl FnOnce(&dyn Fn(&str) -> PathBuf) -> T) -> String {
+    let (_folder, root) = create_older_machine();
+    create_database(&root);
     write_offline_backup(&root.path("/var"), io::sink()).unwrap();
     let _kept = change(&|path| root.path(path));
     let mut output = Vec::new();
@@ -54,4 +64,24 @@ fn unusable_var_is_rejected_before_anything_is_written() {
     ] {
         assert!(error.contains(expected), "{expected}: {error}");
     }
+}
+
+#[test]
+fn replacement_of_keys_that_a_power_cut_has_interrupted_is_restored() {
+    let ((_old_folder, old_root), (_new_folder, new_root)) = (create_older_machine(), create_test_machine());
+    create_database(&old_root);
+    std::fs::create_dir(old_root.path("/etc")).unwrap();
+    std::os::unix::fs::symlink(old_root.path(paths::KUBERNETES_STATE), old_root.path(paths::KUBERNETES)).unwrap();
+    let (old, new) = key_ring::generate_keys(&old_root, &[SharedKey::ServiceAccount].into()).unwrap();
+    let (mut ring, mut archive) = (KeyRing::default(), Vec::new());
+    ring.prepare(old, new.clone(), false);
+    assert!(ring.enter(KeyStage::Use, [0; 32]));
+    key_ring::write_ring(&old_root, &ring).unwrap();
+    write_offline_backup(&old_root.path("/var"), &mut archive).unwrap();
+
+    unpack_backup(archive.as_slice(), &new_root.path("/snapshot")).unwrap().write_keys(&new_root).unwrap();
+    key_ring::prepare_keys(&new_root).unwrap();
+    assert_eq!(key_ring::read_position(&new_root), ring.position());
+    let in_use = key_ring::read_key(&new_root, SharedKey::ServiceAccount).unwrap();
+    assert!(in_use.secret == new[&SharedKey::ServiceAccount].secret);
 }
