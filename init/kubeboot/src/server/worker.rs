@@ -1,14 +1,16 @@
 //! A worker's side of the enrolment port. It serves admins with the same server as control planes, and admits no
 //! machines.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use model::certificates::Sign as _;
+use model::certificates::{AdminRole, Sign as _};
 use model::cluster_records::statement::NodeStatement;
 use model::paths;
 use model::release::ReleaseVersion;
-use model::settings::Cidr;
+use model::settings::{Cidr, Settings};
 use model::token::NodeRole;
+use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
 use protocol::enrolment::connection_limiter::ConnectionLimits;
 use protocol::enrolment::decision::{Admission, AdmissionFacts, AdmissionQuery, ClusterPolicy};
 use protocol::enrolment::message::{ClusterIdentity, Grant};
@@ -41,7 +43,8 @@ pub struct WorkerServer {
     admin_service: WorkerAdmin,
 }
 
-/// Builds the check whether a key is an admin's. It uses the control planes' list that the mesh distributes.
+/// Builds the check whether a key is an admin's. It uses the control planes' list that the mesh distributes. Once that
+/// has expired, a key that was named after the first boot is the only way in.
 pub fn build_admin_lookup(
     root: &SystemRoot,
     this_node: &ThisNode,
@@ -50,16 +53,23 @@ pub fn build_admin_lookup(
     let cluster_id = this_node.decode_cluster_id()?;
     let (root, identity_key, cache) =
         (root.clone(), this_node.cluster.identity_public_key(), disk::AdminRecordCache::default());
+    let (named, pinned) = (list_admin_keys(&this_node.settings), list_admin_keys(&this_node.pinned.settings));
     Ok(Box::new(move |key| {
         let read_cache = || cache.get(&root, &cluster_id, &identity_key);
         let admins = match &mesh {
             Some(mesh) => mesh.admins(read_cache),
             None => read_cache().map(Arc::new),
         };
-        let admins = admins
-            .ok_or_else(|| HostError::unexpected("this worker has no valid list of admin keys from a control plane"))?;
-        Ok(admins.keys.find_role(key))
+        match admins {
+            Some(admins) => Ok(admins.keys.find_role(key)),
+            None if named.contains(key) && !pinned.contains(key) => Ok(Some(AdminRole::Admin)),
+            None => Err(HostError::unexpected("this worker has no valid list of admin keys from a control plane")),
+        }
     }))
+}
+
+fn list_admin_keys(settings: &Settings) -> BTreeSet<Vec<u8>> {
+    collect_settings_keys(settings).iter().filter_map(|line| Some(AdminKeyLine::parse(line).ok()?.key)).collect()
 }
 
 impl WorkerServer {

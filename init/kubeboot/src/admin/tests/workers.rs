@@ -380,3 +380,18 @@ fn worker_proves_its_name_to_a_control_plane_that_asks_who_has_its_address() {
     assert_eq!(ask(&worker.cluster.identity().identity_key).as_deref(), Some("w-1"));
     assert_eq!(ask(&[7; 32]), None, "another cluster");
 }
+
+#[test]
+fn key_of_a_later_boot_counts_only_without_a_list_of_admins() {
+    let worker = TestWorker::new();
+    let mut this_node = worker.cluster.control_plane.this_node.clone();
+    this_node.pinned.settings.admin = vec![public_line(ADA, "ada")];
+    this_node.settings.admin = vec![public_line(ADA, "ada"), public_line(BOB, "bob")];
+    let look_up = || {
+        let lookup = build_admin_lookup(&worker.root, &this_node, None).unwrap();
+        [ADA, BOB].map(|number| lookup(&decode_public_key(number)).is_ok_and(|role| role.is_some()))
+    };
+    assert_eq!(look_up(), [true, false]);
+    std::fs::remove_dir_all(worker.root.path(paths::MESH_STATE)).unwrap();
+    assert_eq!(look_up(), [false, true]);
+}
