@@ -95,7 +95,9 @@ impl Cluster<'_> {
     /// Follows a rollout until it ends, stops or is stuck. `subject` is `upgrade`, `settings` or `keys`.
     pub(super) fn follow_rollout(&self, subject: &str) {
         let look = || self.fetch_rollout(subject).map(|view| judge_rollout(&view));
-        self.follow(&format!("the rollout of the {subject}"), ROLLOUT_TIMEOUT, look);
+        // A replacement of keys, or its undo, takes every node through two steps.
+        let limit = ROLLOUT_TIMEOUT * if subject == "keys" { 2 } else { 1 };
+        self.follow(&format!("the rollout of the {subject}"), limit, look);
     }
 
     /// Follows a machine's upgrade or rollback until it ends or is stuck.

@@ -3,7 +3,7 @@
 //! The admin keeps one kubeconfig, fingerprint and set of join tokens. So `ca` and `identity` take part only where an
 //! undo follows.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::{Event, hold};
 use crate::scenarios::campaign::admin::WORK_TIMEOUT;
@@ -14,6 +14,7 @@ use crate::scenarios::upgrade::QUICK_TRIAL;
 pub(super) const EVENT: Event = Event { name: "keys", variants: &["finish", "encryption", "undo", "undo-early"], run };
 
 fn run(cluster: &Cluster, step: &Step) -> Result<()> {
+    ensure!(!cluster.is_released(), "the released commit can't replace keys");
     let (selection, end): (&[&str], &[&str]) = match step.variant {
         "finish" => (&["front-proxy-ca", "etcd-ca", "kubelet-serving-ca", "service-account"], &["finish", "--yes"]),
         "encryption" => (&["encryption"], &["finish", "--yes"]),

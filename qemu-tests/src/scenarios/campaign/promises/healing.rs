@@ -20,6 +20,7 @@ use anyhow::{Result, ensure};
 use choosing::{Action, Hardware};
 use complaints::{Complaint, Kind, Survey, survey_cluster};
 use fixer::Fixer;
+use model::cluster_upgrade::order::RolloutKind;
 use reading::mentions;
 
 use super::probe::{probe_nodes, probe_tokens};
@@ -259,7 +260,11 @@ impl Healing {
         end_all_faults(cluster);
         for Complaint { kind, lead, .. } in complaints {
             match (kind, &lead.subject) {
-                (Kind::Rollout { is_of_settings: true, .. }, _) => act_unasked(cluster, &Action::ApplySettings),
+                (Kind::Rollout { of: RolloutKind::Settings, .. }, _) => act_unasked(cluster, &Action::ApplySettings),
+                (Kind::Rollout { of: RolloutKind::Keys, .. }, _) => {
+                    command_unasked(cluster, &["keys", "undo"]);
+                    command_unasked(cluster, &["upgrade", "resume"]);
+                }
                 (Kind::Rollout { .. }, _) => command_unasked(cluster, &["rollback", "--cluster"]),
                 (Kind::Cordon, Some(name)) => {
                     act_unasked(cluster, &Action::Kubectl(vec!["uncordon".to_owned(), name.clone()]));

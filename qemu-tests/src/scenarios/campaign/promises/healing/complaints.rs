@@ -1,6 +1,7 @@
 //! What keeps the cluster from being whole: the findings of `status`, rollouts, and machines that the admin misses.
 
 use model::cluster_status::{Cause, ClusterFinding};
+use model::cluster_upgrade::order::RolloutKind;
 use serde_json::Value;
 
 use super::choosing::{Hardware, Lead};
@@ -14,7 +15,7 @@ const ASK_MACHINE: &str = "kubeboot --node ADDRESS status";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    Rollout { is_of_settings: bool, has_stopped: bool },
+    Rollout { of: RolloutKind, has_stopped: bool },
     Volume,
     Cordon,
     Other,
@@ -49,9 +50,8 @@ impl Complaint {
 
     pub(super) fn from_finding(finding: &ClusterFinding, asked: &str) -> Self {
         let ClusterFinding { cause, node, check, observed, fix } = finding;
-        let is_of_settings = observed.split(':').next().is_some_and(|head| head.contains("settings"));
         let kind = match cause {
-            Cause::Rollout => Kind::Rollout { is_of_settings, has_stopped: true },
+            Cause::Rollout => Kind::Rollout { of: classify_rollout(observed), has_stopped: true },
             Cause::Volume => Kind::Volume,
             _ => Kind::Other,
         };
@@ -61,7 +61,7 @@ impl Complaint {
         Self { key: format!("{cause} {check:?} {node:?} {fix}"), kind, observed: observed.clone(), lead }
     }
 
-    /// Reads the JSON of `settings status` or `upgrade status`. Each step of a rollout is a new complaint.
+    /// Reads the JSON of `settings status`, `upgrade status` or `keys status`. Each step of a rollout is a new complaint.
     pub(super) fn from_rollout(command: &str, view: &Value) -> Option<Self> {
         let (failed_node, waits_for) = (view["failure"]["node"].as_str(), view["waits-for"].as_str().unwrap_or(""));
         let complaint = if let Some(node) = failed_node {
@@ -78,15 +78,27 @@ impl Complaint {
             let mut complaint = Self::notice(observed, None, fix.as_deref().unwrap_or("wait for it"));
             complaint.lead.is_printed = fix.is_some();
             complaint
+        } else if view["awaits-finish"] == true {
+            // A finish could end the admin's kubeconfig and fingerprint.
+            Self::notice("a replacement of keys is left open".to_owned(), None, "kubeboot keys undo")
         } else {
             return None;
         };
-        let kind = Kind::Rollout { is_of_settings: command == "settings", has_stopped: failed_node.is_some() };
+        let kind = Kind::Rollout { of: classify_rollout(command), has_stopped: failed_node.is_some() };
         Some(Self { kind, ..complaint })
     }
 
     pub(super) fn is_stopped_rollout(&self) -> bool {
         matches!(self.kind, Kind::Rollout { has_stopped: true, .. })
+    }
+}
+
+/// Takes the name of a command, or what `status` has observed.
+fn classify_rollout(text: &str) -> RolloutKind {
+    match text.split(':').next().unwrap_or_default() {
+        head if head.contains("settings") => RolloutKind::Settings,
+        head if head.contains("keys") || head.contains("replacement") => RolloutKind::Keys,
+        _ => RolloutKind::Release,
     }
 }
 
@@ -130,7 +142,7 @@ pub(super) fn survey_cluster(cluster: &Cluster, machines: &[Hardware]) -> Survey
 
 /// `status` passes during a rollout, and that of the released commit also after one has stopped.
 fn add_rollouts(cluster: &Cluster, asked: &Node, complaints: &mut Vec<Complaint>) {
-    for command in ["settings", "upgrade"] {
+    for command in ["settings", "upgrade"].into_iter().chain((!cluster.is_released()).then_some("keys")) {
         let answer = cluster.ask(asked, &[command, "status", "--output", "json"]).and_then(|it| it.require_success());
         let complaint = match answer.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok()) {
             Some(view) => Complaint::from_rollout(command, &view),
