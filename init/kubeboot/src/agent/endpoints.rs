@@ -14,7 +14,6 @@ use crate::agent::{API_SILENCE_TIMEOUT, Agent};
 use crate::api_client::{ApiError, fetch_api_servers};
 use crate::etcd::{self, MembershipReply};
 use crate::mesh::controller::MeshController;
-use crate::node::{key_ring, revision};
 use crate::renewal;
 use crate::sys::error::HostError;
 use crate::sys::{clock, files, systemd};
@@ -80,31 +79,14 @@ impl Agent<'_> {
         };
         // During an outage the result is the same each minute, so it is printed only when it changes.
         match self.last_lookup_result.update(&result) {
-            true if result.contains(READMISSION_FIX) => warn!("{result}"),
+            true if result.contains(READMISSION_FIX) => {
+                warn!("{result}");
+                warn!("{}", self.describe_readmission());
+            }
             true => info!("{result}"),
             false => {}
         }
         self.api_silent_since = Some(clock::monotonic());
-    }
-
-    /// Restarts a worker's programs if it has missed the end of a replacement of keys. It can't wait for a lease,
-    /// because the API servers refuse it.
-    fn follow_new_keys(&self) {
-        let position = key_ring::read_position(self.root);
-        let has_missed =
-            position != key_ring::read_applied_position(self.root) && revision::read_request(self.root).is_none();
-        if !has_missed || !self.this_node.is_api_ready(self.root) {
-            return;
-        }
-        warn!("the cluster has other keys than when this node's programs started, so they restart");
-        let restart = |unit| systemd::restart_unit_if_running(unit).map_err(HostError::from);
-        let restarted = ["kubeboot-balancer", "kubelet", "kube-proxy", "flanneld"].into_iter().try_for_each(restart);
-        let restart_agent = || Ok(systemd::restart_units(&["kubeboot-agent"], None)?);
-        if let Err(error) =
-            restarted.and_then(|()| key_ring::mark_applied(self.root, position)).and_then(|()| restart_agent())
-        {
-            warn!("{error}");
-        }
     }
 
     /// Saves the addresses that the mesh knows, if they are new. This sends no request to any machine.

@@ -27,6 +27,7 @@ mod startup;
 mod tasks;
 mod volumes;
 mod watches;
+mod worker_keys;
 
 use std::convert::Infallible;
 use std::sync::Arc;

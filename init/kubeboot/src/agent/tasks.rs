@@ -64,7 +64,8 @@ pub(super) fn build_schedule(is_control_plane: bool, applied: &AppliedAddOns) ->
             true => agent.return_to_fleet(&mut membership),
             false => agent.restore_record(&mut has_asked),
         });
-        return Schedule(vec![endpoints, record, renewals, mesh, name_servers, policy_rules, own_node]);
+        let keys = task("keys", LOCAL, &[], |agent, _| agent.reconcile_worker_keys());
+        return Schedule(vec![endpoints, keys, record, renewals, mesh, name_servers, policy_rules, own_node]);
     }
     let mut fleets = FleetWatch::default();
     let (mut tried_dns_move, mut manifest_attempts) = (None, 0);
@@ -125,7 +126,10 @@ mod tests {
     #[test]
     fn worker_has_only_tasks_about_itself() {
         let names = Vec::from_iter(build_schedule(false, &AppliedAddOns::default()).0.iter().map(|task| task.name));
-        assert_eq!(names, ["endpoints", "record", "renewals", "mesh", "name servers", "policy rules", "own node"]);
+        assert_eq!(
+            names,
+            ["endpoints", "keys", "record", "renewals", "mesh", "name servers", "policy rules", "own node"]
+        );
     }
 
     #[test]

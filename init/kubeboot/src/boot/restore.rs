@@ -30,7 +30,8 @@ pub(super) fn restore_cluster(
         }
         reporter.note(
             "the backup brings back the keys, admins, users and tokens of its time. If any were replaced or revoked \
-             since, do that again: see docs/keys.md and docs/admin.md",
+             since, do that again. If the identity was replaced, admins first need kubeboot keys confirm FINGERPRINT, \
+             and workers kubeboot keys readmit ADDRESS: see docs/keys.md",
         );
         let write =
             |path, text: String, mode| files::write_atomic(&root.path(path), text.as_bytes(), mode).context(path);

@@ -21,7 +21,7 @@ use crate::admin::client::known_clusters;
 use crate::cli::OutputFormat;
 use crate::cli::output::{self, print_result, reject_input};
 use crate::cli::rollout::ControlPlanes;
-use crate::cli::target::{RequestScope, Target};
+use crate::cli::target::{RequestScope, Target, parse_fingerprint_argument};
 use crate::cli::upgrade::print_progress;
 
 const STATUS: MaintenanceRequest = MaintenanceRequest::Keys { action: KeysAction::Status };
@@ -82,11 +82,16 @@ enum KeysCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Tell a worker the cluster's identity, if it was off while stolen keys were replaced. It keeps its volumes
+    /// Tell a worker the cluster's identity, if it was off while stolen keys were replaced, or after the restore of an
+    /// older backup. It keeps its volumes
     #[command(after_help = "Example:\n  kubeboot keys readmit 10.0.0.21")]
     Readmit {
         /// The worker's address
         address: String,
+        /// The fingerprint by which the worker knows the cluster, if the cluster does not remember it. The worker's
+        /// console shows it
+        #[arg(long, value_name = "FINGERPRINT", value_parser = parse_fingerprint_argument)]
+        from: Option<[u8; SECRET_LENGTH]>,
     },
 }
 
@@ -127,7 +132,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         KeysCommand::Confirm { new_fingerprint } => confirm_identity(new_fingerprint, target, output),
         KeysCommand::Finish { plan, yes, wait } => finish_replacement((*plan, *yes, *wait), target, output),
         KeysCommand::Undo { wait } => undo_replacement(*wait, target, output),
-        KeysCommand::Readmit { address } => readmit_worker(address, target, output),
+        KeysCommand::Readmit { address, from } => readmit_worker(address, *from, target, output),
     };
     output::finish_command("keys", output, result.map(|()| Exit::Success))
 }
@@ -280,10 +285,15 @@ fn save_fingerprint(cluster_id: &str, fingerprint: [u8; SECRET_LENGTH]) -> Resul
     })
 }
 
-/// The worker proves a former identity, or none if its boot waits. It gets only public keys, so either will do.
-fn readmit_worker(address: &str, target: &Target, output: OutputFormat) -> Result<(), CommandError> {
+/// The worker proves another identity, or none if its boot waits. It gets only public keys, so either will do.
+fn readmit_worker(
+    address: &str,
+    from: Option<[u8; SECRET_LENGTH]>,
+    target: &Target,
+    output: OutputFormat,
+) -> Result<(), CommandError> {
     let (identity, view) = (identify_cluster(target)?, send_action::<KeysView>(target, KeysAction::Status)?);
-    let former = view.former_fingerprints.iter().filter_map(|text| parse_fingerprint(text));
+    let former = from.into_iter().chain(view.former_fingerprints.iter().filter_map(|text| parse_fingerprint(text)));
     let waiting =
         ExpectedCluster { fingerprint: compute_unverified_fingerprint(), cluster_id: None, identity_fingerprint: None };
     let mut errors = Vec::new();
@@ -291,13 +301,23 @@ fn readmit_worker(address: &str, target: &Target, output: OutputFormat) -> Resul
         let worker = target.expect_cluster(Some(address), &expected)?;
         match send_action::<Value>(&worker, KeysAction::Readmit { identity: identity.clone() }) {
             Ok(answer) => {
-                return print_result(output, &answer, &format!("{address} returns to the cluster within minutes."));
+                return print_result(
+                    output,
+                    &answer,
+                    &format!(
+                        "{address} returns within minutes, if the cluster has its record. See: kubeboot node list"
+                    ),
+                );
             }
             Err(error) => errors.push(error),
         }
     }
     // A machine that has proven itself says more than one that has only refused a fingerprint.
     let mut error = errors.remove(if errors[0].exit == Exit::Failure { errors.len() - 1 } else { 0 });
-    error.report.fix.push("if it was off for more than 7 days, it knows no admin: see docs/keys.md.".to_owned());
+    error
+        .report
+        .fix
+        .push("after a backup's restore, add --from with the fingerprint on the worker's console.".to_owned());
+    error.report.fix.push("if it was off for more than 3 days, it may know no admin: see docs/keys.md.".to_owned());
     Err(error)
 }

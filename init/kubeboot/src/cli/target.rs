@@ -75,7 +75,7 @@ pub struct Target {
     names_choice: bool,
 }
 
-fn parse_fingerprint_argument(text: &str) -> Result<[u8; SECRET_LENGTH], ArgumentError> {
+pub(super) fn parse_fingerprint_argument(text: &str) -> Result<[u8; SECRET_LENGTH], ArgumentError> {
     if text == waiting::UNVERIFIED {
         return Ok(waiting::compute_unverified_fingerprint());
     }

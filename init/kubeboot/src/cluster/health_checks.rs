@@ -204,6 +204,11 @@ impl HealthObserver {
             Ok((_, body)) if body.contains(REFUSAL) => Err(format!(
                 "{REFUSAL}, because this machine was removed from the cluster. To use it again, reset it, and let it join anew"
             ).into()),
+            Ok((401, _)) => Err(format!(
+                "{} refuses this node's certificate: the cluster has other keys, or a clock is wrong. For what the node \
+                 does about it, see: kubeboot logs kubeboot-agent",
+                self.api.server()
+            ).into()),
             Ok((status, body)) => {
                 Err(format!("{} answers {status}: {}", self.api.server(), extract_failed_checks(&body)).into())
             }

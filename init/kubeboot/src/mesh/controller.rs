@@ -21,7 +21,7 @@ use crate::enrolment::client as enrolment_client;
 use crate::etcd::recovery::list_former_members;
 use crate::mesh::publisher::RecordPublisher;
 use crate::mesh::{DriverConfig, MeshCommand, MeshHandle, MeshStatus, MeshStatusReader, start_mesh};
-use crate::node::{ThisNode, mesh_key};
+use crate::node::{ThisNode, key_ring, mesh_key};
 use crate::renewal;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
@@ -177,7 +177,11 @@ impl MeshController {
             Ok(()) => info!("mesh: {reason}; got the newest mesh key from a control plane"),
             Err(error) => info!("mesh: {reason}, and no control plane sent the newest mesh key: {error}"),
         }
-        self.handle.send_command(MeshCommand::CheckKeyOnDisk);
+        // With another identity the agent restarts. Until then, the mesh must not write its own key back.
+        let cluster = &self.this_node.cluster;
+        if !key_ring::read_worker_keys(&self.root, &cluster.id).has_left(cluster) {
+            self.handle.send_command(MeshCommand::CheckKeyOnDisk);
+        }
     }
 
     fn fetch_mesh_key(&self, servers: Vec<ServerAddress>) -> Result<(), HostError> {

@@ -7,8 +7,9 @@ use std::time::Duration;
 use model::certificates::shared_keys::{SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_PUBLIC_KEY, SharedKey};
 use model::certificates::{CertificateAuthority, CertificateFiles, LeafCertificate, UnixSeconds, verification};
 use model::cluster_records::objects::BootstrapTokens;
+use model::cluster_records::statement::NodeStatement;
 use model::facts::EARLIEST_IMAGE_TIME;
-use model::key_ring::{KeyRing, WorkerKeys};
+use model::key_ring::{KeyPosition, KeyRing, TrustedIdentity, WorkerKeys};
 use model::kubernetes::{encryption, kubeconfig};
 use model::paths;
 use model::plan::PlanStep;
@@ -16,6 +17,7 @@ use model::records::{ApiEndpoints, ClusterRecord};
 use model::settings::pinned::{PinnedSettings, SettingDifference};
 use model::token::{NodeRole, Seed, Token};
 use protocol::enrolment::join_handshake::EnrolledNode;
+use protocol::enrolment::message::Grant;
 use protocol::mesh::disk_format;
 use zeroize::Zeroizing;
 
@@ -196,36 +198,34 @@ impl<'a> PlanExecutor<'a> {
     }
 
     /// Stages what a control plane granted: the cluster's record, the authorities, the API servers, a worker's
-    /// statement, the certificates in `leaves`, and the mesh key if it is newer than the one on disk.
+    /// statement, the certificates in `leaves`, and the mesh key unless the one on disk is its successor.
     fn stage_grant(&mut self, granted: &EnrolmentResult, leaves: &[LeafCertificate]) -> Result<(), StepErrorReason> {
-        let (grant, mut leaves) = (&granted.enrolled.grant, leaves);
-        let worker_keys = read_worker_keys(granted)?;
+        let grant = &granted.enrolled.grant;
+        // The certificates of an authority that was replaced may soon be refused, or are already.
+        let renews_all = grant.role == NodeRole::Worker && self.has_other_authority(grant);
+        let leaves = if renews_all { &LeafCertificate::OF_EVERY_NODE } else { leaves };
+        let worker_keys = self.derive_worker_keys(&granted.enrolled)?;
+        // A cluster from an older backup has an earlier mesh key, and can't verify the record of a later one. This comes
+        // before the cluster's record, so that it is repeated after a power cut.
+        let stored = self.read_file(paths::CLUSTER_RECORD).ok().and_then(|json| ClusterRecord::parse(&json).ok());
+        let has_left_identity = worker_keys.as_ref().zip(stored).is_some_and(|(keys, stored)| keys.has_left(&stored));
+        if has_left_identity || mesh_key::is_newer_mesh_key(self.root, &grant.mesh_key) {
+            self.stage_file(paths::MESH_KEY, &disk_format::encode_key(&grant.mesh_key), 0o600)?;
+        }
         let identity = worker_keys.as_ref().and_then(|keys| keys.identities.first());
         let record = identity.map_or(&granted.enrolled.cluster, |identity| &identity.record).to_json();
         if !self.read_file(paths::CLUSTER_RECORD).is_ok_and(|stored| *stored == record.as_bytes()) {
             self.stage_file(paths::CLUSTER_RECORD, record.as_bytes(), 0o600)?;
         }
         for (authority, certificate) in &grant.authorities {
-            let read_key = |pem: &[u8]| verification::parse_certificate(pem).ok().map(|it| it.public_key);
-            let stored = self.read_file(authority.certificate_path()).ok().and_then(|pem| read_key(&pem));
-            // The certificates of an authority that was replaced may soon be refused, or are already.
-            if grant.role == NodeRole::Worker && stored.is_some() && stored != read_key(certificate.as_bytes()) {
-                leaves = &LeafCertificate::OF_EVERY_NODE;
-            }
             self.stage_file(authority.certificate_path(), certificate.as_bytes(), 0o644)?;
         }
         let endpoints = ApiEndpoints::new(grant.endpoints.iter().copied());
         self.stage_file(paths::API_ENDPOINTS, endpoints.to_json().as_bytes(), 0o644)?;
-        if mesh_key::is_newer_mesh_key(self.root, &grant.mesh_key) {
-            self.stage_file(paths::MESH_KEY, &disk_format::encode_key(&grant.mesh_key), 0o600)?;
-        }
         if let Some(identity) = identity {
             self.stage_file(paths::WORKER_STATEMENT, &identity.statement, 0o600)?;
         } else if let Some(statement) = &grant.statement {
-            let file = statement
-                .encode_file()
-                .map_err(|reason| StepErrorReason::State(format!("{}: {reason}", paths::WORKER_STATEMENT)))?;
-            self.stage_file(paths::WORKER_STATEMENT, &file, 0o600)?;
+            self.stage_file(paths::WORKER_STATEMENT, &encode_statement(statement)?, 0o600)?;
         }
         let pairs = LeafCertificate::OF_EVERY_NODE.into_iter().zip(&grant.certificates).zip(&granted.private_keys);
         for ((leaf, certificate), key) in pairs.filter(|((leaf, _), _)| leaves.contains(leaf)) {
@@ -234,6 +234,33 @@ impl<'a> PlanExecutor<'a> {
         }
         // This comes last, because it says which stage the other files have.
         worker_keys.map_or(Ok(()), |keys| self.stage_file(paths::WORKER_KEYS, &keys.to_json(), 0o600))
+    }
+
+    fn has_other_authority(&self, grant: &Grant) -> bool {
+        let read_key = |pem: &[u8]| verification::parse_certificate(pem).ok().map(|it| it.public_key);
+        grant.authorities.iter().any(|(authority, certificate)| {
+            let stored = self.read_file(authority.certificate_path()).ok().and_then(|pem| read_key(&pem));
+            stored.is_some() && stored != read_key(certificate.as_bytes())
+        })
+    }
+
+    /// Returns what a worker stores about replacements of keys, once it has taken part in one.
+    fn derive_worker_keys(&self, enrolled: &EnrolledNode) -> Result<Option<WorkerKeys>, StepErrorReason> {
+        let EnrolledNode { cluster, grant } = enrolled;
+        match (grant.role, &grant.key_ring, &grant.statement) {
+            (NodeRole::Worker, Some(ring), _) => WorkerKeys::parse(ring, &cluster.id)
+                .map(Some)
+                .map_err(|error| StepErrorReason::State(format!("the grant's key ring: {error}"))),
+            (NodeRole::Worker, None, Some(statement)) if files::exists(&self.root.path(paths::WORKER_KEYS)) => {
+                // With the same keys, the control plane may only have lost its ring, which is no reason to restart.
+                let stored = key_ring::read_worker_keys(self.root, &cluster.id);
+                let is_undone = stored.awaits_grant() || self.has_other_authority(grant);
+                let position = if is_undone { KeyPosition::default() } else { stored.position };
+                let identity = TrustedIdentity { record: cluster.clone(), statement: encode_statement(statement)? };
+                Ok(Some(WorkerKeys::new(position, vec![identity])))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Stages the secrets that every control plane holds. The grant of a worker contains none.
@@ -367,11 +394,8 @@ impl<'a> PlanExecutor<'a> {
     }
 }
 
-fn read_worker_keys(granted: &EnrolmentResult) -> Result<Option<WorkerKeys>, StepErrorReason> {
-    let EnrolledNode { cluster, grant } = &*granted.enrolled;
-    let ring = grant.key_ring.as_ref().filter(|_| grant.role == NodeRole::Worker);
-    let keys = ring.map(|bytes| WorkerKeys::parse(bytes, &cluster.id)).transpose();
-    keys.map_err(|error| StepErrorReason::State(format!("the grant's key ring: {error}")))
+fn encode_statement(statement: &NodeStatement) -> Result<Vec<u8>, StepErrorReason> {
+    statement.encode_file().map_err(|reason| StepErrorReason::State(format!("{}: {reason}", paths::WORKER_STATEMENT)))
 }
 
 fn to_file_error(path: &str) -> impl FnOnce(io::Error) -> StepErrorReason {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::key_ring::{FORMAT, KeyPosition};
+use crate::key_ring::{FORMAT, KeyPosition, KeyStage};
 use crate::newer_data::{ReadError, parse_json};
 use crate::paths;
 use crate::records::ClusterRecord;
@@ -41,6 +41,26 @@ impl WorkerKeys {
             }
         }
         Ok(keys)
+    }
+
+    /// Whether an admin has named an identity from which the worker has no grant yet.
+    pub fn awaits_grant(&self) -> bool {
+        self.identities.iter().any(|identity| identity.statement.is_empty())
+    }
+
+    /// Whether a grant has ended the trust in this identity.
+    pub fn has_left(&self, identity: &ClusterRecord) -> bool {
+        let key = identity.identity_public_key();
+        !self.identities.is_empty()
+            && !self.awaits_grant()
+            && !self.identities.iter().any(|known| known.record.has_identity_key(&key))
+    }
+
+    /// Whether programs that have started with this identity and at this position must restart without a lease. A
+    /// cluster from a backup knows nothing of a later replacement, and so grants none.
+    pub fn outdates(&self, identity: &ClusterRecord, applied: KeyPosition) -> bool {
+        let is_forgotten = !self.identities.is_empty() && self.position.digest.is_none();
+        self.has_left(identity) || (is_forgotten && applied.stage >= KeyStage::Use)
     }
 
     pub fn to_json(&self) -> Vec<u8> {

@@ -74,7 +74,8 @@ impl MaintenanceRequest {
             | Self::ResetTarget {}
             | Self::ClusterStatus {}
             | Self::AddonList {}
-            | Self::Volume { action: VolumeAction::List } | Self::Keys { action: Keys::Status }
+            | Self::Volume { action: VolumeAction::List }
+            | Self::Keys { action: Keys::Status }
             // A text of the cluster's settings can't have a password.
             | Self::Settings { action: Settings::Get | Settings::Status | Settings::Diff { .. } } => Reader,
             // An older release may accept revoked certificates, and only force goes below the latest one.
@@ -97,7 +98,9 @@ impl MaintenanceRequest {
             | Self::Backup { .. }
             | Self::NodeFence { .. }
             | Self::Reset { .. }
-            | Self::AddonApply { .. } | Self::Keys { action: Keys::Plan { .. } | Keys::Replace { .. } | Keys::Undo | Keys::PlanFinish | Keys::Finish { .. } | Keys::Readmit { .. } }
+            | Self::AddonApply { .. }
+            | Self::Keys { action: Keys::Plan { .. } | Keys::Replace { .. } | Keys::Undo }
+            | Self::Keys { action: Keys::PlanFinish | Keys::Finish { .. } | Keys::Readmit { .. } }
             | Self::Volume { action: VolumeAction::Adopt { .. } | VolumeAction::Delete { .. } }
             | Self::Settings {
                 action: Settings::Apply { .. } | Settings::Rollback | Settings::RollbackLocal | Settings::Correct { .. },

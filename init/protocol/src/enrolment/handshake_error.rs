@@ -280,9 +280,9 @@ fn explain_rejection(
 }
 
 /// The fix for a node whose control planes don't know its cluster's fingerprint.
-pub const READMISSION_FIX: &str = "if the cluster's keys were replaced while this machine was off, an admin runs: \
-    kubeboot keys readmit ADDRESS, with this machine's address. It keeps its volumes. Otherwise, check that the \
-    address belongs to a control plane of its cluster";
+pub const READMISSION_FIX: &str = "if the cluster's keys were replaced while this machine was off, or a backup has \
+    brought older ones back, an admin runs: kubeboot keys readmit ADDRESS, with this machine's address. It keeps its \
+    volumes. Otherwise, check that the address belongs to a control plane of its cluster";
 
 const OTHER_NAME: &str = "give this machine another name with kubeboot.name=";
 

@@ -195,6 +195,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     define_rollouts("Keys: an undo at each step brings the old ones back", 2, keys::check_undo),
     define_rollouts("Keys: a worker that was off returns, and an older snapshot opens", 2, keys::check_absent_worker),
+    define_rollouts("Keys: a backup from before takes its worker back", 2, keys::check_older_backup),
     define_rollouts("Keys: a replacement goes on after ten power cuts", 2, keys::check_power_cuts),
     define_rollouts("Day two: twelve years pass, and no pod restarts", 2, years::check_years),
     {

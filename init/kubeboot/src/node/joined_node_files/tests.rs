@@ -7,6 +7,7 @@ use model::certificates::signing_request::check_node_requests;
 use model::certificates::{CertificateAuthority, DAY, UnixSeconds, verification};
 use model::cluster_records::NodeRecord;
 use model::cluster_records::statement::NodeStatement;
+use model::key_ring::{KeyPosition, KeyStage, TrustedIdentity, WorkerKeys};
 use model::kubernetes::sample;
 use model::paths;
 use model::plan::joined_node_spec::{
@@ -14,6 +15,7 @@ use model::plan::joined_node_spec::{
 };
 use model::plan::{StateError, list_worker_certificates};
 use model::records::{ClusterRecord, NodeIdentity};
+use model::release::manifest::Digest;
 use model::settings::Role;
 use model::settings::pinned::PinnedSettings;
 use model::token::{NodeRole, Seed};
@@ -24,7 +26,7 @@ use zeroize::Zeroizing;
 
 use crate::node::joined_node_files::*;
 use crate::node::keys::{self, CertificateSigner};
-use crate::node::mesh_key;
+use crate::node::{key_ring, mesh_key};
 use crate::sys::sample::{
     NOW, create_test_machine, format_damage_outcomes, format_steps, list_damages, read_all_files,
 };
@@ -297,4 +299,50 @@ fn granted_mesh_key_never_replaces_a_newer_one() {
     std::fs::write(root.path(paths::MESH_KEY), "torn").unwrap();
     store_granted_key();
     assert_eq!(read_epoch(), Ok(2));
+}
+
+#[test]
+fn worker_returns_to_the_keys_of_an_older_backup_after_a_power_cut_at_any_operation() {
+    let (restored, mut replaced, key) = (TestCluster::new(), TestCluster::new(), Seed::new([8; 16]).bootstrap_key());
+    replaced.record = ClusterRecord::new_unsigned([1; 16], NOW, &key.public_key(), &key.public_key());
+    replaced.record.set_signature(&key.sign(&replaced.record.signed_bytes()));
+    let applied = KeyPosition { digest: Some(Digest([1; 32])), stage: KeyStage::Drop };
+    let identities = [(&replaced, vec![1]), (&restored, vec![])]
+        .map(|(cluster, statement)| TrustedIdentity { record: cluster.record.clone(), statement });
+    let readmitted = WorkerKeys::new(applied, identities.into());
+    assert!(readmitted.awaits_grant() && !readmitted.outdates(&replaced.record, applied));
+    for operations in 0.. {
+        let (_folder, root) = create_test_machine();
+        assert!(run_boot(&root, &replaced, NOW, None));
+        mesh_key::write_mesh_key(&root, &MeshKey::new(9, Zeroizing::new([4; 32]))).unwrap();
+        std::fs::write(root.path(paths::WORKER_KEYS), readmitted.to_json()).unwrap();
+        let (grant, steps) = (restored.issue_grant(&read_node_public_key(&root), NOW), plan_grant_refresh("a test"));
+        let create_executor = || PlanExecutor::new(&root, NOW, String::new(), None).with_enrolment(&grant);
+        let finished = create_executor().cut_power_after(operations).run(&steps, |_, _| {}).is_ok();
+        assert!(run_boot(&root, &restored, NOW, None));
+        let read_keys = || key_ring::read_worker_keys(&root, &restored.record.id);
+        if read_keys().awaits_grant() {
+            create_executor().run(&steps, |_, _| {}).unwrap();
+        }
+        assert_eq!(plan_steps(&root, NOW, RenewalScope::UnusableOrDue).unwrap(), [], "cut at {operations}");
+        assert_eq!(mesh_key::read_mesh_key(&root).unwrap().epoch, 2, "cut at {operations}");
+        assert!(read_keys().has_left(&replaced.record) && read_keys().outdates(&restored.record, applied));
+        assert!(!read_keys().outdates(&restored.record, key_ring::read_position(&root)), "it would restart for ever");
+        if finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn grant_of_a_control_plane_that_has_lost_its_ring_renews_the_statement_and_restarts_nothing() {
+    let ((_folder, root), cluster) = (create_test_machine(), TestCluster::new());
+    join_cluster(&root, &cluster, NOW);
+    let applied = KeyPosition { digest: Some(Digest([1; 32])), stage: KeyStage::Drop };
+    let identity = TrustedIdentity { record: cluster.record.clone(), statement: vec![1] };
+    std::fs::write(root.path(paths::WORKER_KEYS), WorkerKeys::new(applied, vec![identity]).to_json()).unwrap();
+    join_cluster(&root, &cluster, NOW + 8 * DAY);
+    let keys = key_ring::read_worker_keys(&root, &cluster.record.id);
+    assert_eq!(keys.identities[0].statement, std::fs::read(root.path(paths::WORKER_STATEMENT)).unwrap());
+    assert!(keys.position == applied && !keys.outdates(&cluster.record, applied));
 }

@@ -3,6 +3,7 @@
 mod enrolment;
 pub(super) mod old_disk;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -51,11 +52,16 @@ impl UpgradeCluster<'_, '_> {
     /// Does what an admin does before the last step: reads the console, confirms, and fetches a kubeconfig.
     fn adopt_new_keys(&mut self) -> Result<()> {
         self.await_keys("every node to use the new keys", |view| view.awaits_finish)?;
-        let console = self.others[0].console().text();
-        // After a boot, the banner has it.
-        let line = console.rsplit_once("kubeboot keys confirm ").or_else(|| console.rsplit_once("  fingerprint "));
-        let shown = line.and_then(|(_, rest)| rest.get(..32));
-        let fingerprint = shown.context("the console names no new fingerprint")?.to_owned();
+        self.confirm_fingerprint()
+    }
+
+    fn confirm_fingerprint(&mut self) -> Result<()> {
+        let fingerprint = self.others[0].console().wait_for("a fingerprint", CONDITION_TIMEOUT, |text| {
+            // After a boot, the banner has it.
+            let line =
+                text.rsplit_once("fingerprint: kubeboot keys confirm ").or_else(|| text.rsplit_once("  fingerprint "));
+            Some(line?.1.get(..32)?.to_owned())
+        })?;
         self.insist(&["keys", "confirm", &fingerprint])?;
         self.client.fingerprint = fingerprint;
         self.renew_kubeconfig()
@@ -145,14 +151,46 @@ pub(super) fn check_absent_worker(env: &mut TestEnvironment) -> Result<()> {
     check_backup_with_new_keys(cluster)
 }
 
-/// A new machine with the founder's name and address restores a backup, and must then admit the worker to new keys.
-fn check_backup_with_new_keys(cluster: &mut UpgradeCluster) -> Result<()> {
-    let (before, backup) = (cluster.await_end_of_replacement()?, create_backup(cluster)?);
+/// A new machine with the founder's name and address restores a backup.
+fn replace_founder(cluster: &mut UpgradeCluster, backup: &Path) -> Result<()> {
     cluster.others[0].cut_power()?;
     cluster.other_specs[0].disk = cluster.env.create_disk_for("replacement")?;
-    attach_backup(&mut cluster.other_specs[0], &backup);
+    attach_backup(&mut cluster.other_specs[0], backup);
     cluster.others[0] = cluster.env.start_machine(cluster.other_specs[0].clone())?;
-    await_healthy(&*cluster.others[0])?;
+    await_healthy(&*cluster.others[0]).map(drop)
+}
+
+/// The worker outlives the founder, and has keys that the backup does not know.
+pub(super) fn check_older_backup(env: &mut TestEnvironment) -> Result<()> {
+    let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
+    create_secret(cluster)?;
+    cluster.run_script("echo precious >/var/lib/kubelet/marker; sync")?;
+    let (before, backup) = (cluster.await_end_of_replacement()?, create_backup(cluster)?);
+    cluster.begin_replacement(&["--all"])?;
+    cluster.adopt_new_keys()?;
+    cluster.insist(&["keys", "finish", "--yes"])?;
+    check_all_keys_differ(&before, &cluster.await_end_of_replacement()?)?;
+    cluster.check_cluster_works()?;
+    let (address, fingerprint) = (TestNetwork::machine_address(1), cluster.client.fingerprint.clone());
+
+    replace_founder(cluster, &backup)?;
+    cluster.confirm_fingerprint()?;
+    ensure!(cluster.await_end_of_replacement()?.keys == before.keys, "the backup has other keys");
+    let readmit = ["keys", "readmit", &address, "--from", &fingerprint];
+    cluster.machine.console().wait_for_text(&readmit.join(" "), READY_TIMEOUT)?;
+    check_contains(&format!("{:?}", cluster.client.run_ok(&cluster.key, &readmit[..3])), &["add --from"])?;
+    cluster.insist(&readmit)?;
+    cluster.machine.console().wait_for_text("so they restart", READY_TIMEOUT)?;
+    cluster.check_cluster_works()?;
+    // The worker has its admins from the mesh, so this needs both the identity and the mesh key of the backup.
+    cluster.await_status("the worker to answer its admin", |_| true)?;
+    check_contains(&cluster.run_script("cat /var/lib/kubelet/marker")?, &["precious"])
+}
+
+/// The restored cluster must admit the worker to new keys.
+fn check_backup_with_new_keys(cluster: &mut UpgradeCluster) -> Result<()> {
+    let (before, backup) = (cluster.await_end_of_replacement()?, create_backup(cluster)?);
+    replace_founder(cluster, &backup)?;
     ensure!(cluster.await_end_of_replacement()?.keys == before.keys, "the backup has other keys");
     cluster.begin_replacement(&["kubelet-serving-ca"])?;
     cluster.await_keys("every node to use the new key", |view| view.awaits_finish)?;

@@ -1,0 +1,58 @@
+//! Brings a worker to the cluster's keys where no rollout can: it has missed a replacement, or a backup has undone one.
+
+use model::token::compute_fingerprint;
+use protocol::admin::known_clusters::format_fingerprint;
+use tracing::warn;
+
+use crate::agent::Agent;
+use crate::agent::schedule::{Outcome, TaskResult};
+use crate::node::{key_ring, revision};
+use crate::renewal;
+use crate::sys::error::HostError;
+use crate::sys::systemd;
+
+impl Agent<'_> {
+    /// Completes a readmission, and follows a grant that another task has fetched.
+    pub(super) fn reconcile_worker_keys(&self) -> TaskResult {
+        let (root, cluster) = (self.root, &self.this_node.cluster);
+        if key_ring::read_worker_keys(root, &cluster.id).awaits_grant() {
+            renewal::refresh_api_endpoints(root, &self.this_node)?;
+        }
+        if key_ring::read_worker_keys(root, &cluster.id).outdates(cluster, key_ring::read_applied_position(root)) {
+            self.follow_new_keys();
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Restarts a worker's programs if it has missed the end of a replacement of keys. It can't wait for a lease,
+    /// because the API servers refuse it.
+    pub(super) fn follow_new_keys(&self) {
+        let position = key_ring::read_position(self.root);
+        let has_missed =
+            position != key_ring::read_applied_position(self.root) && revision::read_request(self.root).is_none();
+        if !has_missed || !self.this_node.is_api_ready(self.root) {
+            return;
+        }
+        warn!("the cluster has other keys than when this node's programs started, so they restart");
+        let restart = |unit| systemd::restart_unit_if_running(unit).map_err(HostError::from);
+        let restarted = ["kubeboot-balancer", "kubelet", "kube-proxy", "flanneld"].into_iter().try_for_each(restart);
+        let restart_agent = || Ok(systemd::restart_units(&["kubeboot-agent"], None)?);
+        if let Err(error) =
+            restarted.and_then(|()| key_ring::mark_applied(self.root, position)).and_then(|()| restart_agent())
+        {
+            warn!("{error}");
+        }
+    }
+
+    /// The cluster may not know the identity that this machine proves, so the command names it.
+    pub(super) fn describe_readmission(&self) -> String {
+        if self.this_node.is_control_plane() {
+            return "a control plane can't be readmitted: remove it, and let it join anew".to_owned();
+        }
+        let fingerprint = format_fingerprint(&compute_fingerprint(&self.this_node.cluster.identity_public_key()));
+        format!(
+            "the command for this machine: kubeboot keys readmit {} --from {fingerprint}",
+            self.this_node.node.address
+        )
+    }
+}
