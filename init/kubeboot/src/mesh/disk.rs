@@ -143,6 +143,12 @@ pub fn read_admins(
     publish::read_admins(&store, now)
 }
 
+/// Whether the cluster has removed this key or given it a lesser role. An expired record still says so.
+pub fn has_lost_admin_role(root: &SystemRoot, key: &[u8]) -> bool {
+    let records = read_records(root).unwrap_or_default();
+    records.iter().filter_map(|bytes| Record::parse(bytes).ok()?.admin_keys()).any(|keys| keys.has_removed(key))
+}
+
 /// Returns the verifier for this identity, and for the other one while the node trusts two.
 pub fn build_verifier(root: &SystemRoot, cluster_id: &[u8; 16], identity_key: &[u8; 32]) -> Box<dyn Verifier + Send> {
     let verifier = ClusterVerifier { cluster_id: *cluster_id, identity_key: *identity_key };

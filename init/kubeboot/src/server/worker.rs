@@ -44,7 +44,7 @@ pub struct WorkerServer {
 }
 
 /// Builds the check whether a key is an admin's. It uses the control planes' list that the mesh distributes. Once that
-/// has expired, a key that was named after the first boot is the only way in.
+/// has expired, the only way in is a key that was named after the first boot, and that the list did not exclude.
 pub fn build_admin_lookup(
     root: &SystemRoot,
     this_node: &ThisNode,
@@ -62,6 +62,7 @@ pub fn build_admin_lookup(
         };
         match admins {
             Some(admins) => Ok(admins.keys.find_role(key)),
+            None if disk::has_lost_admin_role(&root, key) => Ok(None),
             None if named.contains(key) && !pinned.contains(key) => Ok(Some(AdminRole::Admin)),
             None => Err(HostError::unexpected("this worker has no valid list of admin keys from a control plane")),
         }

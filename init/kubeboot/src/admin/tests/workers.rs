@@ -82,8 +82,12 @@ impl TestWorker {
 
     /// Writes the control plane's records to the directory in which the worker's mesh stores them.
     pub(super) fn publish_admins(&self, recorded: &[AdminObject]) {
+        self.publish_admins_at(recorded, clock::unix_seconds());
+    }
+
+    fn publish_admins_at(&self, recorded: &[AdminObject], now: u64) {
         let (cluster_id, identity_key) = (self.cluster.identity().id, &self.cluster.control_plane.identity_key);
-        let (now, author) = (clock::unix_seconds(), NodeId([5; 16]));
+        let author = NodeId([5; 16]);
         let record_key = Ed25519Key::load(keys::generate_ed25519_key().unwrap().as_bytes()).unwrap();
         let public_key = model::certificates::Sign::public_key(&record_key);
         let certificate = publish::certify_record_key(&cluster_id, author, public_key, now, identity_key);
@@ -392,6 +396,11 @@ fn key_of_a_later_boot_counts_only_without_a_list_of_admins() {
         [ADA, BOB].map(|number| lookup(&decode_public_key(number)).is_ok_and(|role| role.is_some()))
     };
     assert_eq!(look_up(), [true, false]);
-    std::fs::remove_dir_all(worker.root.path(paths::MESH_STATE)).unwrap();
-    assert_eq!(look_up(), [false, true]);
+    for (is_listed, expected) in [(true, [false, true]), (false, [false, false])] {
+        std::fs::remove_dir_all(worker.root.path(paths::MESH_STATE)).unwrap();
+        std::fs::create_dir(worker.root.path(paths::MESH_STATE)).unwrap();
+        assert_eq!(look_up(), [false, true]);
+        worker.publish_admins_at(&[make_admin_object(BOB, is_listed)], clock::unix_seconds() - 8 * 86_400);
+        assert_eq!(look_up(), expected, "an expired list still excludes a removed key");
+    }
 }
