@@ -4,22 +4,34 @@ use model::token::compute_fingerprint;
 use protocol::admin::known_clusters::format_fingerprint;
 use tracing::warn;
 
-use crate::agent::Agent;
 use crate::agent::schedule::{Outcome, TaskResult};
-use crate::node::{key_ring, revision};
+use crate::agent::{API_SILENCE_TIMEOUT, Agent};
+use crate::node::{ThisNode, key_ring, revision};
 use crate::renewal;
 use crate::sys::error::HostError;
 use crate::sys::systemd;
 
 impl Agent<'_> {
     /// Completes a readmission, and follows a grant that another task has fetched.
-    pub(super) fn reconcile_worker_keys(&self) -> TaskResult {
+    pub(super) fn reconcile_worker_keys(&mut self) -> TaskResult {
         let (root, cluster) = (self.root, &self.this_node.cluster);
-        if key_ring::read_worker_keys(root, &cluster.id).awaits_grant() {
-            renewal::refresh_api_endpoints(root, &self.this_node)?;
+        if key_ring::read_worker_keys(root, &cluster.id).awaits_grant()
+            && let Err(error) = renewal::refresh_api_endpoints(root, &self.this_node)
+        {
+            if self.last_lookup_result.update(&error.to_string()) {
+                warn!("{error}");
+            }
+            return Ok(Outcome::Postponed(API_SILENCE_TIMEOUT));
         }
-        if key_ring::read_worker_keys(root, &cluster.id).outdates(cluster, key_ring::read_applied_position(root)) {
+        let (keys, applied) = (key_ring::read_worker_keys(root, &cluster.id), key_ring::read_applied_position(root));
+        if keys.position != applied && keys.outdates(cluster, applied) {
             self.follow_new_keys();
+        } else if keys.has_left(cluster)
+            && revision::read_request(root).is_none()
+            && ThisNode::load(root)?.cluster != *cluster
+        {
+            warn!("the cluster has another identity than when the agent started, so it restarts");
+            systemd::restart_units(&["kubeboot-agent"], None)?;
         }
         Ok(Outcome::Done)
     }

@@ -43,9 +43,13 @@ impl WorkerKeys {
         Ok(keys)
     }
 
-    /// Whether an admin has named an identity from which the worker has no grant yet.
+    /// Returns the identity that an admin has named, until the worker has a grant from it.
+    pub fn find_readmitted(&self) -> Option<&ClusterRecord> {
+        self.identities.iter().find(|identity| identity.statement.is_empty()).map(|identity| &identity.record)
+    }
+
     pub fn awaits_grant(&self) -> bool {
-        self.identities.iter().any(|identity| identity.statement.is_empty())
+        self.find_readmitted().is_some()
     }
 
     /// Whether a grant has ended the trust in this identity.

@@ -176,8 +176,13 @@ impl EnrolmentClient {
     }
 
     /// A node asks for the cluster's identity that it uses, and then for another that it trusts: the cluster may have
-    /// gone on to that, or back, while the node was off. An admin may name one at any time.
+    /// gone on to that, or back, while the node was off. Once an admin has named one, a thief may have the others.
     fn try_all_servers(&self) -> Result<AdmissionReply, Vec<JoinAttemptError>> {
+        if let Credential::NodeKey(cluster) = &self.credential
+            && let Some(readmitted) = key_ring::read_worker_keys(&self.root, &cluster.id).find_readmitted()
+        {
+            return self.try_credential(&Credential::NodeKey(readmitted.clone()));
+        }
         self.try_credential(&self.credential).or_else(|errors| {
             let Credential::NodeKey(cluster) = &self.credential else { return Err(errors) };
             let other = key_ring::find_other_identity(&self.root, &cluster.id, &cluster.identity_public_key());
