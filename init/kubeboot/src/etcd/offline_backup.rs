@@ -57,7 +57,8 @@ pub fn write_offline_backup(var: &Path, output: impl Write) -> Result<ClusterRec
 
 /// A damaged ring counts as none, as it does on the machine.
 fn read_key_ring(var: &Path) -> Result<KeyRing, HostError> {
-    if !locate_file(var, paths::KEY_RING).metadata().is_ok_and(|file| file.len() > 0) {
+    let length = locate_file(var, paths::KEY_RING).metadata().map(|file| file.len()).map_err(|error| error.kind());
+    if matches!(length, Ok(0) | Err(io::ErrorKind::NotFound)) {
         return Ok(KeyRing::default());
     }
     match KeyRing::parse(&read_small_file(var, paths::KEY_RING)?) {
