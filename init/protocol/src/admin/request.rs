@@ -453,7 +453,8 @@ impl std::fmt::Display for AdminRequest {
             AdminRequest::AdminRemove { key, .. } => format!("admin remove {key}"),
             AdminRequest::AdminList {} => "admin list".to_owned(),
             AdminRequest::UserCreate { user, .. } => {
-                format!("user create {} ({}) groups [{}]", user.name, user.role, user.groups.join(", "))
+                let place = user.namespace.as_ref().map(|namespace| format!(" in {namespace}")).unwrap_or_default();
+                format!("user create {} ({}{place}) groups [{}]", user.name, user.role, user.groups.join(", "))
             }
             AdminRequest::UserList {} => "user list".to_owned(),
             AdminRequest::UserRevoke { name } => format!("user revoke {name}"),

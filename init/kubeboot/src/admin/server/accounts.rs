@@ -177,6 +177,12 @@ impl ControlPlaneAdmin {
                 CommandError::new(Exit::Failure, "No user was created", reason, STATUS_HINT).with_state(&state)
             }
         };
+        let namespace = user.namespace.as_ref().map_or(Ok(Value::Null), |namespace| {
+            self.cluster_api.get(&format!("/api/v1/namespaces/{namespace}")).map_err(|reason| {
+                let fix = format!("if it is missing: kubectl create namespace {namespace}. Otherwise, {STATUS_HINT}");
+                CommandError::new(Exit::Failure, "No user was created", reason, &fix)
+            })
+        })?;
         let fresh_uid = format_certificate_uid(random::generate_bytes());
         let build_record = |before: Option<&UserObject>| UserObject::new(user, &caller.name, now, before, &fresh_uid);
         let uid = self
@@ -193,9 +199,6 @@ impl ControlPlaneAdmin {
             self.cluster_api.delete(&outdated.api_path()).map_err(&failed_after_record)?;
         }
         self.cluster_api.apply(&user.role_binding()).map_err(&failed_after_record)?;
-        let namespace_path = user.namespace.as_ref().map(|namespace| format!("/api/v1/namespaces/{namespace}"));
-        let namespace =
-            namespace_path.map_or(Ok(Value::Null), |path| self.cluster_api.get(&path)).map_err(&failed_after_record)?;
         let mut notes: Vec<String> = user.escalation_warning(&namespace).map(str::to_owned).into_iter().collect();
         notes.extend(others.iter().map(|binding| format!("{binding} names this user, too")));
         notes.extend((!user::is_revocable(name, &user.groups)).then(|| NOT_REVOCABLE.to_owned()));

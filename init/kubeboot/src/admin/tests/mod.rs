@@ -112,6 +112,7 @@ impl ClusterApi for FakeClusterApi {
 
     fn get(&self, path: &str) -> Result<Value, HostError> {
         match path.strip_prefix("/api/v1/namespaces/") {
+            Some("missing") => Err(HostError::unexpected("404: not found")),
             Some(name) => Ok(json!({"metadata": {"name": name}})),
             None => Err(HostError::unexpected(format!("{path} was not asked for in this test"))),
         }

@@ -254,6 +254,16 @@ fn user_is_created_bound_and_revoked() {
 }
 
 #[test]
+fn user_of_a_missing_namespace_is_not_recorded() {
+    let cluster = TestCluster::new();
+    let bob = UserSpec { namespace: Some("missing".into()), ..build_bob_spec(UserRole::Edit) };
+    let error = create_user(&cluster, &bob).err().unwrap();
+    assert!(error.report.fix[0].contains("kubectl create namespace missing"), "{error:?}");
+    let users: Vec<UserListEntry> = cluster.request_json(ADA, &AdminRequest::UserList {});
+    assert!(users.is_empty());
+}
+
+#[test]
 fn reserved_and_invalid_user_names_are_rejected() {
     let cluster = TestCluster::new();
     let node = UserSpec {
