@@ -254,7 +254,10 @@ fn confirm_identity(text: &str, target: &Target, output: OutputFormat) -> Result
     let mut proofs = nodes.iter().map(|node| identify_cluster(&target.expect_cluster(Some(node), &expected)?));
     let first =
         proofs.next().unwrap_or_else(|| Err(reject_input(summary, "no node is known", "name one with --node.")));
-    first.or_else(|error| proofs.find(Result::is_ok).unwrap_or(Err(error)))?;
+    first.or_else(|error| proofs.find(Result::is_ok).unwrap_or(Err(error))).map_err(|mut error| {
+        error.report.fix.insert(0, "compare each digit with the newest on a control plane's console.".to_owned());
+        error
+    })?;
     save_fingerprint(&cluster_id, fingerprint)?;
     let fingerprint = format_fingerprint(&fingerprint);
     let text = format!(
@@ -292,8 +295,13 @@ fn readmit_worker(
     target: &Target,
     output: OutputFormat,
 ) -> Result<(), CommandError> {
-    let (identity, view) = (identify_cluster(target)?, send_action::<KeysView>(target, KeysAction::Status)?);
-    let former = from.into_iter().chain(view.former_fingerprints.iter().filter_map(|text| parse_fingerprint(text)));
+    let identity = identify_cluster(target)?;
+    // A restored cluster may run a release that can't replace keys.
+    let remembered = match from {
+        Some(_) => Vec::new(),
+        None => send_action::<KeysView>(target, KeysAction::Status)?.former_fingerprints,
+    };
+    let former = from.into_iter().chain(remembered.iter().filter_map(|text| parse_fingerprint(text)));
     let waiting =
         ExpectedCluster { fingerprint: compute_unverified_fingerprint(), cluster_id: None, identity_fingerprint: None };
     let mut errors = Vec::new();

@@ -12,7 +12,7 @@ use crate::cluster_upgrade::report::ClusterNode;
 
 /// A list for people has at most this many names.
 const MAX_NAMED: usize = 20;
-const CLUSTER_CA: SharedKey = SharedKey::Authority(CertificateAuthority::Cluster);
+pub(super) const CLUSTER_CA: SharedKey = SharedKey::Authority(CertificateAuthority::Cluster);
 
 /// What the cluster has that rests on its keys. Each is named for people.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,10 +189,10 @@ fn list_losses(keys: &BTreeSet<SharedKey>, dependants: &Dependants) -> Vec<Strin
              theirs only once or request their own, such as calico-node, and give the new public key to outside services that verify tokens"
                 .to_owned(),
         );
-        losses.push(format!(
-            "the tokens in these Secrets, so delete and create each again: {}",
-            name_some(&dependants.token_secrets)
-        ));
+        if !dependants.token_secrets.is_empty() {
+            let secrets = name_some(&dependants.token_secrets);
+            losses.push(format!("the tokens in these Secrets, so delete and create each again: {secrets}"));
+        }
     }
     if keys.contains(&SharedKey::Identity) {
         losses.push(

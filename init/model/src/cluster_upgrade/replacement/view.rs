@@ -9,6 +9,7 @@ use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::WaitReason;
 use crate::cluster_upgrade::replacement::KeyRollout;
 use crate::cluster_upgrade::replacement::order::choose_next_nodes;
+use crate::cluster_upgrade::replacement::plan::CLUSTER_CA;
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::cluster_upgrade::view::{ClusterUpgradeView, NodeView, describe_node, format_override_command};
 use crate::cluster_upgrade::{NodeFailure, UpgradeState};
@@ -105,7 +106,13 @@ pub fn describe_replacement(state: &UpgradeState) -> Vec<String> {
         (Some(NodeFailure { node, reason }), _) => format!("has stopped at {node}: {reason}"),
         _ if rollout.is_undoing => "is being undone. See: kubeboot keys status".to_owned(),
         _ if rollout.awaits_finish() => {
-            "is not finished, so the old keys still open the cluster. Next: kubeboot keys finish".to_owned()
+            let first = match [SharedKey::Identity, CLUSTER_CA].map(|key| rollout.replacement.keys.contains(&key)) {
+                [true, true] => ", after kubeboot keys confirm FINGERPRINT and kubeboot kubeconfig --merge",
+                [true, false] => ", after kubeboot keys confirm FINGERPRINT",
+                [false, true] => ", after kubeboot kubeconfig --merge",
+                [false, false] => "",
+            };
+            format!("is not finished, so the old keys still open the cluster. Next: kubeboot keys finish{first}")
         }
         (None, KeyStage::Old | KeyStage::Trust) => "is at step 1 of 3: nodes learn to trust the new keys.".to_owned(),
         (None, KeyStage::Use) => "is at step 2 of 3: nodes begin to use the new keys.".to_owned(),
