@@ -410,7 +410,7 @@ fn run_command(command: Command) -> Result<()> {
             println!("Kubernetes {version} is pinned. To build it: ./image/release --kubernetes {version}");
         }
         Command::Channel { folder, expires, key } => {
-            for entry in write_channel_index(&cache, &folder, key, expires)?.files {
+            for entry in write_channel_index(&cache, &folder, key, expires)?.list_all_files() {
                 println!("{}\t{}", entry.version, entry.name);
             }
         }

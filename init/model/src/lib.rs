@@ -6,6 +6,7 @@
 extern crate self as model;
 
 pub mod api_objects;
+pub mod architecture;
 pub mod archive;
 pub mod certificates;
 pub mod check;

@@ -82,11 +82,7 @@ impl ChannelFolder {
             .map_err(|(_, errno)| errno)
             .with_context(|| format!("Cannot lock {}. Fix: wait for the other publisher", path.display()))?;
         let index = read_index(&path, &ReleaseKeys::parse(&store.public_keys()?)?)?;
-        let index = index.unwrap_or(ChannelIndex {
-            expires: Timestamp::from_unix(0)?,
-            files: Vec::new(),
-            downloads: Vec::new(),
-        });
+        let index = index.unwrap_or(ChannelIndex::new(Timestamp::from_unix(0)?));
         let folder = Self { path, store, index, added: Vec::new(), _lock: lock };
         folder.clear_staging().with_context(|| format!("Cannot clean {}", folder.path.join(STAGING).display()))?;
         Ok(folder)
@@ -104,7 +100,7 @@ impl ChannelFolder {
     }
 
     fn is_listed(&self, name: &str) -> bool {
-        self.index.downloads.iter().any(|it| it.name == name) || self.index.files.iter().any(|it| it.name == name)
+        self.index.downloads.iter().any(|it| it.name == name) || self.index.list_all_files().any(|it| it.name == name)
     }
 
     /// Returns where to write the file `name`.
@@ -129,7 +125,8 @@ impl ChannelFolder {
         if name.ends_with(".release") {
             let release = read_release(&mut File::open(&path)?, &ReleaseKeys::parse(&self.store.public_keys()?)?)?;
             let (version, digest) = (release.manifest.target_version(), release.digest);
-            self.index.files.push(ChannelEntry { version, digest, name: name.to_owned(), platform: platform.clone() });
+            let entry = ChannelEntry { version, digest, name: name.to_owned(), platform: platform.clone() };
+            self.index.add_file(release.manifest.architecture, entry);
         }
         self.index.downloads.push(ChannelDownload {
             name: name.to_owned(),
@@ -147,9 +144,9 @@ impl ChannelFolder {
     /// Publishes the added files, and signs the index anew. With `channel`, the folder's URL, it also writes the install
     /// script. Returns the names of the added files.
     pub(super) fn commit(mut self, key: SigningKeyName, channel: Option<&str>) -> Result<(Vec<String>, Timestamp)> {
-        ensure!(!self.index.files.is_empty(), "{} has no index to renew. Fix: publish with --url", self.path.display());
+        let has_files = self.index.list_all_files().next().is_some();
+        ensure!(has_files, "{} has no index to renew. Fix: publish with --url", self.path.display());
         self.index.expires = Timestamp::from_unix(read_clock())?.plus_days(INDEX_LIFETIME_DAYS);
-        self.index.files.sort_by_key(|entry| entry.version);
         let index = serde_json::to_string_pretty(&self.index)?;
         ensure!(index.len() as u64 <= MAX_INDEX_LENGTH, "The index is too long for nodes. Fix: begin a new folder");
         let mut texts = vec![(PUBLIC_KEYS, self.store.public_keys()?)];

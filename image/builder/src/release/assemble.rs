@@ -304,6 +304,7 @@ mod tests {
             removed_apis: Vec::new(),
             os_image: None,
             format: FORMAT,
+            architecture: Default::default(),
             kubernetes: "1.37.2".into(),
             build: 1,
             version: "1.37.2-1".parse().unwrap(),

@@ -22,7 +22,8 @@ pub fn write_channel_index(
     key: SigningKeyName,
     expires: Option<Timestamp>,
 ) -> Result<ChannelIndex> {
-    let (store, mut files, mut last_expiry) = (SigningKeyStore::open(cache)?, Vec::new(), None);
+    let (store, mut last_expiry) = (SigningKeyStore::open(cache)?, None);
+    let mut index = ChannelIndex::new(Timestamp::from_unix(0)?);
     let keys = ReleaseKeys::parse(&store.public_keys()?)?;
     for entry in fs::read_dir(folder).with_context(|| format!("Cannot list {}", folder.display()))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -31,15 +32,17 @@ pub fn write_channel_index(
                 .with_context(|| format!("Cannot use {name}"))?;
             let (version, platform) =
                 (release.manifest.target_version(), release.manifest.os_image.map(|it| it.platform));
-            files.push(ChannelEntry { version, digest: release.digest, name, platform });
+            index.add_file(
+                release.manifest.architecture,
+                ChannelEntry { version, digest: release.digest, name, platform },
+            );
             last_expiry = last_expiry.max(Some(release.manifest.expires));
         }
     }
-    files.sort_by_key(|entry| entry.version);
     let last_expiry = last_expiry.with_context(|| format!("{} has no *.release file", folder.display()))?;
     // What `image/publish` has put here stays on offer. An index that these keys have not signed is replaced.
     let downloads = read_index(folder, &keys).ok().flatten().map(|index| index.downloads).unwrap_or_default();
-    let index = ChannelIndex { expires: expires.unwrap_or(last_expiry), files, downloads };
+    let index = ChannelIndex { expires: expires.unwrap_or(last_expiry), downloads, ..index };
     let text = serde_json::to_string_pretty(&index)?;
     let signature = store.sign(key, text.as_bytes(), "kubeboot channel")?;
     for (name, contents) in [(INDEX_FILE, text), (INDEX_SIGNATURE_FILE, signature)] {

@@ -278,6 +278,7 @@ fn build_manifest(
     let created = kubernetes.released;
     let manifest = ReleaseManifest {
         format: FORMAT,
+        architecture: Default::default(),
         kubernetes: kubernetes.version.clone(),
         build: inputs.build,
         version,

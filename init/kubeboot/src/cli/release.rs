@@ -134,6 +134,7 @@ fn inspect_file(output: OutputFormat, path: &Path) -> Result<Exit, CommandError>
     })?;
     let mut lines = vec![
         ("version", manifest.target_version().to_string()),
+        ("for", manifest.architecture.to_string()),
         ("digest", digest.to_string()),
         ("signature", "not verified: kubeboot release verify does that".to_owned()),
         ("expires", manifest.expires.to_string()),

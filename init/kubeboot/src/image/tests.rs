@@ -75,11 +75,8 @@ impl TestChannel {
             length: image.len() as u64,
             sha256: Digest(Sha256::digest(&image).into()),
         };
-        let index = ChannelIndex {
-            expires: Timestamp::from_unix(EXPIRES).unwrap(),
-            files: Vec::new(),
-            downloads: vec![download],
-        };
+        let index =
+            ChannelIndex { downloads: vec![download], ..ChannelIndex::new(Timestamp::from_unix(EXPIRES).unwrap()) };
         let index = serde_json::to_string(&index).unwrap();
         let site = Arc::new(Mutex::new(Site {
             signature: sample::sign(0, index.as_bytes()),

@@ -31,6 +31,11 @@ pub fn is_secure_boot_on(root: &SystemRoot) -> bool {
     std::fs::read(variable).is_ok_and(|bytes| bytes.get(4) == Some(&1))
 }
 
+pub fn has_u_boot(root: &SystemRoot) -> bool {
+    let variable = root.path("/sys/firmware/efi/efivars/LoaderFirmwareInfo-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f");
+    std::fs::read(variable).is_ok_and(|bytes| model::facts::is_u_boot(&bytes))
+}
+
 pub fn is_var_encrypted(root: &SystemRoot) -> bool {
     root.path("/dev/mapper").join(model::disk::encryption::MAPPING_NAME).exists()
 }

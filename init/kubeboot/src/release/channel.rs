@@ -2,6 +2,7 @@
 
 use model::release::channel::{ChannelIndex, INDEX_FILE, INDEX_SIGNATURE_FILE};
 use model::release::manifest::Digest;
+use model::release::target::PlatformName;
 use model::release::{ReleaseVersion, TargetVersion};
 use model::settings::Settings;
 
@@ -43,13 +44,17 @@ impl ReleaseChannel {
         wanted.iter().filter_map(|wanted| Some(self.index.find_newest(wanted, &self.platform)?.version)).collect()
     }
 
-    /// Returns the URL of a version, and the digest that the file there must have.
-    pub fn locate_version(&self, wanted: &str) -> Result<(String, Digest), HostError> {
-        let entry = self.index.find_newest(wanted, &self.platform).ok_or_else(|| {
-            let newest: Vec<_> =
-                self.index.files.iter().rev().take(10).map(|entry| entry.version.to_string()).collect();
-            HostError::unexpected(format!("the channel {} has no {wanted:?}. It has: {}", self.url, newest.join(", ")))
-        })?;
-        Ok((format!("{}/{}", self.url, entry.name), entry.digest))
+    /// Returns the URLs of a version's files for machines of these platforms, and the digest that each file must have.
+    pub fn locate_version(&self, wanted: &str, platforms: &[String]) -> Result<Vec<(String, Digest)>, HostError> {
+        let entries = self.index.find_files(wanted, platforms);
+        if entries.is_empty() {
+            let files = self.index.list_files(PlatformName::parse(&self.platform).architecture).iter().rev();
+            let own = files.filter(|entry| entry.platform.as_ref().is_none_or(|it| *it == self.platform));
+            let newest: Vec<_> = own.take(10).map(|entry| entry.version.to_string()).collect();
+            let (url, newest) = (&self.url, if newest.is_empty() { "nothing".to_owned() } else { newest.join(", ") });
+            let problem = format!("the channel {url} has no {wanted:?} for {}. It has: {newest}", self.platform);
+            return Err(HostError::unexpected(problem));
+        }
+        Ok(entries.iter().map(|entry| (format!("{}/{}", self.url, entry.name), entry.digest)).collect())
     }
 }

@@ -8,6 +8,7 @@ use model::paths;
 use model::release::manifest::{Digest, OsImageInfo};
 use model::release::{self, ReleaseKeys, ReleaseReadError, ReleaseVersion, VerifiedRelease};
 use model::upgrade::os_image::RunningOsImage;
+use model::upgrade::packages::{limit_packages, select_added_packages};
 
 use crate::release::slot_table;
 use crate::sys::error::HostError;
@@ -81,11 +82,23 @@ pub fn read_running_os_image(root: &SystemRoot) -> Result<RunningOsImage, HostEr
     let variable = root.path("/sys/firmware/efi/efivars/LoaderEntrySelected-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f");
     let root_hash =
         OsImageInfo::parse_root_hash(&std::fs::read_to_string(root.path("/proc/cmdline")).unwrap_or_default());
+    let info = read_os_image_info(root)?;
+    // The base of a debug image is another one.
+    let packages = info.packages.clone().or_else(|| (!info.shell).then(|| find_added_packages(root)));
     Ok(RunningOsImage {
-        info: OsImageInfo { root_hash, ..read_os_image_info(root)? },
+        info: OsImageInfo { root_hash, packages: packages.filter(|it| !it.is_empty()).map(limit_packages), ..info },
+        has_u_boot: crate::machine::has_u_boot(root),
         has_boot_loader: files::exists(&variable),
         needs_same_signer: crate::machine::is_secure_boot_on(root) || crate::machine::is_var_encrypted(root),
     })
+}
+
+/// An image that has no list of its added packages has a copyright file for each package.
+fn find_added_packages(root: &SystemRoot) -> Vec<String> {
+    let folder = root.path("/usr/share/doc");
+    let mut names = select_added_packages(files::list_file_names(&folder));
+    names.retain(|name| files::exists(&folder.join(name).join("copyright")));
+    names
 }
 
 /// Returns whether people can log in on this image. False if its description is missing or does not say so.

@@ -215,13 +215,14 @@ pub fn request_trial(
         slots.slots.entry(slot).and_modify(|content| content.minor = emulated_version.map(MinorUpgrade::new));
         slots.apply_event((slot, release.digest), SlotEvent::Request, reason, clock::unix_seconds())
     });
-    remove_unused_files(root, None)?;
+    remove_unused_files(root, &[])?;
     result
 }
 
 /// Deletes the files that no slot names, except for `kept` and those that other nodes need. Needs [`lock_maintenance`].
-pub fn remove_unused_files(root: &SystemRoot, kept: Option<Digest>) -> Result<(), HostError> {
-    let used = slot_table::read_slots(root)?.slots.into_values().map(|content| content.digest).chain(kept);
+pub fn remove_unused_files(root: &SystemRoot, kept: &[Digest]) -> Result<(), HostError> {
+    let used =
+        slot_table::read_slots(root)?.slots.into_values().map(|content| content.digest).chain(kept.iter().copied());
     let needed = files::read_optional(&root.path(paths::NEEDED_FILES)).ok().flatten().unwrap_or_default();
     let needed: Vec<Digest> = serde_json::from_slice(&needed).unwrap_or_default();
     let used: Vec<_> = used.chain(needed).map(|digest| locate_release_file(root, digest)).collect();

@@ -51,6 +51,18 @@ fn each_forgery_is_refused_with_its_own_text() {
 }
 
 #[test]
+fn added_packages_of_an_image_without_a_list_are_found_by_their_copyright_files() {
+    let machine = TestMachine::create();
+    for file in ["lvm2/copyright", "systemd/copyright", "libaio1t64/copyright", "examples/README"] {
+        machine.write_file(&format!("/usr/share/doc/{file}"), b"");
+    }
+    let read = || crate::release::releases::read_running_os_image(&machine.root).unwrap().info.packages;
+    assert_eq!(read(), Some(vec!["lvm2".to_owned()]));
+    machine.write_file(paths::OS_IMAGE_INFO, b"level = 1\npackages = []\n");
+    assert_eq!(read(), None);
+}
+
+#[test]
 fn condemned_release_is_recognized_in_another_file() {
     let machine = TestMachine::create().with_release(Slot::A, 3, &[SlotEvent::Start, SlotEvent::RollBack]);
     let manifest = sample::manifest().to_bytes().unwrap();

@@ -39,27 +39,36 @@ pub struct OpenSource<'a> {
 }
 
 impl OpenSource<'_> {
-    pub fn open(root: &SystemRoot, this_node: &ThisNode, source: &ReleaseSource) -> Result<Self, HostError> {
+    /// Opens the file of a source. A version has one for this machine, or with `platforms` for each that the channel has.
+    pub fn open(
+        root: &SystemRoot,
+        this_node: &ThisNode,
+        source: &ReleaseSource,
+        platforms: Option<&[String]>,
+    ) -> Result<Vec<Self>, HostError> {
         let settings = &this_node.settings;
-        let (reader, digest): (Box<dyn RangeReader>, _) = match source {
+        let reader: Box<dyn RangeReader> = match source {
             ReleaseSource::Upload { .. } => {
                 return Err(HostError::unexpected("only an admin's client can send a file"));
             }
-            ReleaseSource::Volume(file) => (Box::new(volume::open_volume_file(file)?), None),
-            ReleaseSource::Url(url) if url.starts_with("oci://") => {
-                (Box::new(oci::open_artifact(root, settings, url)?), None)
-            }
-            ReleaseSource::Url(url) => (Box::new(ReleaseDownload::new(root, settings, url, RANGE_TIMEOUT)?), None),
+            ReleaseSource::Volume(file) => Box::new(volume::open_volume_file(file)?),
+            ReleaseSource::Url(url) if url.starts_with("oci://") => Box::new(oci::open_artifact(root, settings, url)?),
+            ReleaseSource::Url(url) => Box::new(ReleaseDownload::new(root, settings, url, RANGE_TIMEOUT)?),
             ReleaseSource::Version(wanted) => {
                 let config = store::read_object(&this_node.api_client(root)?)?.parse_config();
                 let missing = "no channel says where versions are. To set one: kubeboot upgrade configure channel=URL";
                 let channel =
                     config.map_err(HostError::unexpected)?.channel.ok_or_else(|| HostError::unexpected(missing))?;
-                let (url, digest) = ReleaseChannel::fetch(root, settings, &channel)?.locate_version(wanted)?;
-                (Box::new(ReleaseDownload::new(root, settings, &url, RANGE_TIMEOUT)?), Some(digest))
+                let (own, mut sources) = ([releases::read_running_os_image(root)?.info.platform], Vec::new());
+                let channel = ReleaseChannel::fetch(root, settings, &channel)?;
+                for (url, digest) in channel.locate_version(wanted, platforms.unwrap_or(&own))? {
+                    let reader = Box::new(ReleaseDownload::new(root, settings, &url, RANGE_TIMEOUT)?);
+                    sources.push(OpenSource { reader, digest: Some(digest) });
+                }
+                return Ok(sources);
             }
         };
-        Ok(OpenSource { reader, digest })
+        Ok(vec![OpenSource { reader, digest: None }])
     }
 
     /// Verifies the signature. Another genuine release than the promised one is refused too.

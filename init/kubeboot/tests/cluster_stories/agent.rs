@@ -61,7 +61,8 @@ impl World {
         let is_busy = if lease.is_some() { matches!(progress, StepProgress::Working(_)) } else { !report.is_settled };
         machine.memory.controls_leases = machine.is_control_plane() && !is_busy;
         if let (StepProgress::Condemned(_), Some(rollout)) = (&progress, &view.state.rollout) {
-            let has_cause = find_release_harm(rollout.digest).is_some() || self.withdrawn.contains(&rollout.digest);
+            let has_cause =
+                find_release_harm(rollout.file.digest).is_some() || self.withdrawn.contains(&rollout.file.digest);
             self.ensure(has_cause, "no node reports a good release as condemned");
         }
         report.lease = lease.map(|lease| (lease.number, progress));
@@ -88,17 +89,17 @@ impl World {
     }
 
     fn install_file(&mut self, index: usize, rollout: &Rollout, lease: &UpgradeLease) {
-        let passes_on = |it: &Machine| it.is_connected() && it.files.contains(&rollout.digest);
+        let passes_on = |it: &Machine| it.is_connected() && it.files.contains(&rollout.file.digest);
         let has_source = self.machines.iter().any(|it| lease.sources.contains(&it.record.address) && passes_on(it));
         let Machine { status, memory, files, .. } = &mut self.machines[index];
         let options = choose_options(rollout, lease, &status.table);
         self.is_active = true;
-        if let Some(verdict) = status.table.verdicts.get(&rollout.digest).filter(|_| !options.force) {
+        if let Some(verdict) = status.table.verdicts.get(&rollout.file.digest).filter(|_| !options.force) {
             memory.hindrance = Some((lease.number, StepProgress::Condemned(verdict.reason.clone())));
         } else if has_source {
             let slot = status.table.choose_free_slot(status.active.location);
-            status.table.stage_release(slot, rollout.digest, rollout.version(), options).expect("a free slot");
-            files.push(rollout.digest);
+            status.table.stage_release(slot, rollout.file.digest, rollout.version(), options).expect("a free slot");
+            files.push(rollout.file.digest);
             self.record_event(index, slot, SlotEvent::Request, "requested by the cluster");
         } else if memory.failed_transfers < MAX_FAILED_TRANSFERS {
             memory.failed_transfers += 1;
@@ -112,14 +113,14 @@ impl World {
         let status = &self.machines[index].status;
         let Some(slot) = find_slot_to_leave(rollout, status) else { return };
         let is_pending = status.table.state(slot) == Some(SlotState::Pending);
-        if status.runs(rollout.version(), rollout.digest) {
+        if status.runs(rollout.version(), rollout.file.digest) {
             if !self.may_stop(index) {
                 return;
             }
             self.check_disruption(index);
         }
         self.machines[index].status.table.slots.entry(slot).and_modify(|content| content.options.reboot = false);
-        self.withdrawn.push(rollout.digest);
+        self.withdrawn.push(rollout.file.digest);
         self.reach(Reached::ReleaseRolledBack);
         self.record_event(index, slot, if is_pending { SlotEvent::Cancel } else { SlotEvent::RollBack }, "by an admin");
         self.supervise(index);

@@ -153,13 +153,14 @@ impl World {
         let state = self.upgrade.state.clone();
         if let Some(rollout) = &state.rollout {
             let is_as_ordered = |it: &Machine| match rollout.phase {
-                RolloutPhase::RollingBack => it.status.active.digest != rollout.digest,
+                RolloutPhase::RollingBack => it.status.active.digest != rollout.file.digest,
                 // Later releases have higher digests, and catching up replaces none of them.
-                _ => it.status.active.digest >= rollout.digest || rollout.overridden.contains_key(&it.record.name),
+                _ => it.status.active.digest >= rollout.file.digest || rollout.overridden.contains_key(&it.record.name),
             };
             let is_everywhere = self.machines.iter().filter(|it| it.is_wanted()).all(is_as_ordered);
             self.ensure(is_everywhere || !release_has_ended, "an upgrade that has ended has reached all machines");
-            let is_good = find_release_harm(rollout.digest).is_none() && !self.withdrawn.contains(&rollout.digest);
+            let is_good =
+                find_release_harm(rollout.file.digest).is_none() && !self.withdrawn.contains(&rollout.file.digest);
             self.ensure(rollout.failure.is_none() || !is_good, "a good release does not fail in a mended cluster");
             if release_has_ended && rollout.phase == RolloutPhase::Upgrading {
                 self.reach(Reached::ReleaseOnAllNodes);

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use model::cluster_upgrade::commands::UpgradeCommand;
 use model::cluster_upgrade::object::UpgradeObject;
-use model::cluster_upgrade::plan::{build_rollout, plan_rollout};
+use model::cluster_upgrade::plan::{RolloutInputs, build_rollout, plan_rollout};
 use model::token::NodeRole;
 use model::upgrade::UpgradeOptions;
 
@@ -80,8 +80,11 @@ impl World {
         let Some(server) = self.draw_server() else { return };
         let number = 1 + self.draw(RELEASES.len() - 1);
         let (release, force, reboot) = (&RELEASES[number], self.draw(3) == 0, self.draw(3) == 0);
-        let rollout =
-            build_rollout(release, UpgradeOptions { force, reboot, ..OPTIONS }, &self.upgrade.state, &self.nodes);
+        let rollout = build_rollout(
+            &RolloutInputs::new(release.clone(), UpgradeOptions { force, reboot, ..OPTIONS }),
+            &self.upgrade.state,
+            &self.nodes,
+        );
         let plan = plan_rollout(&rollout, &self.upgrade, &self.nodes, &[]);
         self.note(server, format!("ADMIN upgrades to {}, whose harm is {:?}", plan.to, HARMS[number]));
         if let Some(refusal) = plan.refusals.first() {

@@ -4,9 +4,10 @@
 //! rollout that a node needs changes places with that one, while no node holds a lease.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::cluster_upgrade::commands::CommandRefusal;
+use crate::cluster_upgrade::files::RolloutFile;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep, WaitReason};
 use crate::cluster_upgrade::report::ClusterNode;
 use crate::cluster_upgrade::{NodeFailure, Rollout, RolloutPhase, UpgradeState};
@@ -22,22 +23,19 @@ impl Rollout {
         self.phase == RolloutPhase::Upgrading && self.idle_since.is_some()
     }
 
-    /// Returns none for a release. A rollout replaces only those of its own platform.
-    fn find_platform(&self) -> Option<&str> {
-        self.manifest.os_image.as_ref().map(|image| image.platform.as_str())
-    }
-
-    /// Whether nodes are due, and all of them can take their step.
-    fn can_catch_up(&self, nodes: &[ClusterNode]) -> bool {
-        let has_source = !self.list_sources(nodes).is_empty();
+    /// Whether nodes are due, and all of them can take their step. They may get only the files in `targets`.
+    fn can_catch_up(&self, nodes: &[ClusterNode], targets: &BTreeSet<Digest>) -> bool {
+        let offered = self.list_files().filter(|it| targets.contains(&it.digest) && !it.list_sources(nodes).is_empty());
+        let offered: Vec<_> = offered.map(|file| file.digest).collect();
         let can_take = |(node, step): &(&ClusterNode, NodeStep)| {
             node.report.as_ref().is_some_and(|report| match step {
                 NodeStep::Install => {
-                    let is_later = self.manifest.os_image.is_none() && report.version > self.manifest.version;
-                    has_source && !is_later && self.find_obstacle(report).is_none()
+                    let is_offered = self.find_node_file(node).is_some_and(|file| offered.contains(&file.digest));
+                    let is_later = !self.is_os_image() && report.version > self.file.manifest.version;
+                    is_offered && !is_later && self.find_obstacle(report).is_none()
                 }
                 // The finish of another release's minor upgrade is not for this rollout to order.
-                NodeStep::Finish | NodeStep::UpgradeKubelet => report.digest == self.digest,
+                NodeStep::Finish | NodeStep::UpgradeKubelet => self.has_file(report.digest),
                 NodeStep::RollBack | NodeStep::Configure | NodeStep::ChangeKeys | NodeStep::RewriteSecrets => true,
             })
         };
@@ -45,10 +43,10 @@ impl Rollout {
         !due.is_empty() && due.iter().all(can_take)
     }
 
-    /// Says why a node lacks this rollout's file.
-    fn explain_lag(&self, node: &ClusterNode, has_source: bool) -> Option<String> {
+    /// Says why a node lacks this file of the rollout, if the file is for it.
+    fn explain_lag(&self, file: &RolloutFile, node: &ClusterNode, has_source: bool) -> Option<String> {
         let report = node.report.as_ref()?;
-        let is_meant = self.find_platform().is_none_or(|platform| platform == report.os_image.info.platform);
+        let is_meant = self.find_node_file(node).is_some_and(|own| own.digest == file.digest);
         let reason = match self.find_standing(node) {
             NodeStanding::PassedOver(reason) => reason,
             NodeStanding::Due(_) if !has_source => WaitReason::NoSource.to_string(),
@@ -68,38 +66,36 @@ impl UpgradeState {
         self.list_rollouts().max_by_key(|rollout| rollout.number)
     }
 
-    /// Lists the latest complete rollout of a release, and then that of an OS image for each platform.
+    /// Lists the latest good release of each architecture, and then the OS image of each platform, with their rollouts.
     ///
     /// The release goes first, because it says which images it runs on, and it runs on the cluster's. Whether a node's
     /// old release runs on a new image, no report tells.
-    fn list_targets(&self) -> Vec<&Rollout> {
-        let is_good = |it: &&Rollout| it.is_complete() && !self.verdicts.contains_key(&it.digest);
-        let mut targets: Vec<&Rollout> = self.list_rollouts().filter(is_good).collect();
-        targets.sort_by_key(|rollout| Reverse(rollout.number));
-        let mut latest = BTreeMap::new();
-        for rollout in targets {
-            latest.entry(rollout.find_platform()).or_insert(rollout);
-        }
-        latest.into_values().collect()
+    fn list_targets(&self) -> Vec<(&Rollout, &RolloutFile)> {
+        let mut rollouts: Vec<&Rollout> = self.list_rollouts().filter(|rollout| rollout.is_complete()).collect();
+        rollouts.sort_by_key(|rollout| (rollout.is_os_image(), Reverse(rollout.number)));
+        let files = rollouts.into_iter().flat_map(|rollout| rollout.list_files().map(move |file| (rollout, file)));
+        let mut seen = BTreeSet::new();
+        files.filter(|(_, file)| !self.verdicts.contains_key(&file.digest) && seen.insert(file.target())).collect()
     }
 
     /// Lists the files that a control plane keeps for other nodes, even if it does not run them.
     pub fn list_needed_files(&self) -> BTreeSet<Digest> {
         // The next upgrade may begin right after this one has ended.
         let running = self.find_running_rollout().filter(|rollout| rollout.phase != RolloutPhase::RollingBack);
-        self.list_targets().into_iter().chain(running).map(|rollout| rollout.digest).collect()
+        let targets = self.list_targets().into_iter().map(|(_, file)| file);
+        targets.chain(running.into_iter().flat_map(Rollout::list_files)).map(|file| file.digest).collect()
     }
 
-    /// Makes room for the rollout of this file. What it replaces is kept too, for the case that it is rolled back.
-    pub(super) fn set_rollouts_aside(&mut self, next: Digest) {
+    /// Makes room for the next rollout. What it replaces is kept too, for the case that it is rolled back.
+    pub(super) fn set_rollouts_aside(&mut self, next: &Rollout) {
         // An older release has restored etcd, and has left the others.
         if self.rollout.is_none() {
             self.other_rollouts.clear();
         }
         self.other_rollouts.extend(self.rollout.take());
-        self.other_rollouts.retain(|rollout| rollout.digest != next);
+        self.other_rollouts.retain(|rollout| !next.list_files().any(|file| rollout.has_file(file.digest)));
         let needed = self.list_needed_files();
-        self.other_rollouts.retain(|rollout| rollout.is_complete() && needed.contains(&rollout.digest));
+        self.other_rollouts.retain(|it| it.is_complete() && it.list_files().any(|file| needed.contains(&file.digest)));
         for rollout in &mut self.other_rollouts {
             if let Some(NodeFailure { node, reason }) = rollout.failure.take() {
                 rollout.overridden.insert(node, format!("it has failed: {reason}"));
@@ -116,7 +112,9 @@ impl UpgradeState {
         }
         let latest = self.find_latest_rollout();
         let rollback = latest.filter(|rollout| rollout.phase == RolloutPhase::RollingBack);
-        let next = rollback.into_iter().chain(self.list_targets()).find(|rollout| rollout.can_catch_up(nodes));
+        let (rollouts, files): (Vec<&Rollout>, BTreeSet<Digest>) =
+            self.list_targets().into_iter().map(|(rollout, file)| (rollout, file.digest)).unzip();
+        let next = rollback.into_iter().chain(rollouts).find(|rollout| rollout.can_catch_up(nodes, &files));
         let number = next.or(latest).map(|rollout| rollout.number);
         number.is_some_and(|number| self.swap_rollouts(number))
     }
@@ -143,12 +141,13 @@ impl UpgradeState {
     /// Names the nodes that lack a file other than the one whose progress the status shows.
     pub(super) fn describe_nodes_behind(&self, nodes: &[ClusterNode]) -> Vec<String> {
         let Some(present) = &self.rollout else { return Vec::new() };
-        let is_replaced =
-            |it: &Rollout| it.find_platform() == present.find_platform() && present.phase != RolloutPhase::RollingBack;
+        let is_replaced = |file: &RolloutFile| {
+            present.phase != RolloutPhase::RollingBack && present.list_files().any(|own| own.target() == file.target())
+        };
         let mut lines = Vec::new();
-        for rollout in self.list_targets().into_iter().filter(|rollout| !is_replaced(rollout)) {
-            let has_source = !rollout.list_sources(nodes).is_empty();
-            lines.extend(nodes.iter().filter_map(|node| rollout.explain_lag(node, has_source)).take(MAX_NAMED));
+        for (rollout, file) in self.list_targets().into_iter().filter(|(_, file)| !is_replaced(file)) {
+            let has_source = !file.list_sources(nodes).is_empty();
+            lines.extend(nodes.iter().filter_map(|node| rollout.explain_lag(file, node, has_source)).take(MAX_NAMED));
         }
         lines
     }

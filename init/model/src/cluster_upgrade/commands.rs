@@ -100,10 +100,11 @@ impl UpgradeObject {
     pub fn start_rollout(&mut self, rollout: Rollout, admin: Option<&str>, now: UnixSeconds) {
         let (by, forced) =
             (admin.unwrap_or("the setting release"), if rollout.options.force { ", forced" } else { "" });
-        let text = format!("{} ({}) is requested by {by}{forced}", rollout.version(), rollout.digest.abbreviate());
+        let digests: Vec<_> = rollout.list_files().map(|file| file.digest.abbreviate()).collect();
+        let text = format!("{} ({}) is requested by {by}{forced}", rollout.version(), digests.join(", "));
         let number = self.state.record_event(now, &text);
-        self.state.verdicts.remove(&rollout.digest);
-        self.state.set_rollouts_aside(rollout.digest);
+        self.state.verdicts.retain(|digest, _| !rollout.has_file(*digest));
+        self.state.set_rollouts_aside(&rollout);
         self.state.rollout = Some(Rollout { number, is_unattended: admin.is_none(), ..rollout });
     }
 
@@ -182,13 +183,12 @@ impl UpgradeObject {
 
 impl UpgradeState {
     fn clear_failure(&mut self) -> Result<(), CommandRefusal> {
-        let Some(rollout) = &mut self.rollout else { return Ok(()) };
-        if let Some(verdict) = self.verdicts.get(&rollout.digest).filter(|_| rollout.phase != RolloutPhase::RollingBack)
-        {
+        let Some(rollout) = &self.rollout else { return Ok(()) };
+        if let Some((_, verdict)) = self.find_verdict(rollout).filter(|_| rollout.phase != RolloutPhase::RollingBack) {
             let node = rollout.failure.as_ref().map(|failure| failure.node.clone());
-            return Err(CommandRefusal::Condemned(rollout.version(), verdict.clone(), node));
+            return Err(CommandRefusal::Condemned(rollout.version(), verdict.to_owned(), node));
         }
-        rollout.failure = None;
+        self.rollout.iter_mut().for_each(|rollout| rollout.failure = None);
         Ok(())
     }
 
@@ -222,7 +222,9 @@ impl UpgradeState {
         (rollout.phase, rollout.idle_since, rollout.failure) = (RolloutPhase::RollingBack, None, None);
         (rollout.is_unattended, rollout.has_canary_passed) = (false, false);
         rollout.overridden.clear();
-        self.verdicts.entry(rollout.digest).or_insert_with(|| format!("in a rollback by {admin}"));
+        for file in rollout.list_files() {
+            self.verdicts.entry(file.digest).or_insert_with(|| format!("in a rollback by {admin}"));
+        }
         let number = self.record_event(now, &format!("a rollback is requested by {admin}"));
         // The holders are away already, so they go back first.
         for lease in self.leases.values_mut().filter(|lease| lease.step.kind() == RolloutKind::Release) {
@@ -248,10 +250,14 @@ impl UpgradeState {
             return Err(CommandRefusal::NeedsKeys(name.to_owned()));
         }
         let (failure, overridden, condemned) = match (&mut self.keys, &mut self.settings, &mut self.rollout) {
-            (Some(keys), ..) if is_about_keys => (&mut keys.failure, &mut keys.overridden, None),
-            (_, Some(settings), _) if is_about_settings => (&mut settings.failure, &mut settings.overridden, None),
+            (Some(keys), ..) if is_about_keys => (&mut keys.failure, &mut keys.overridden, Vec::new()),
+            (_, Some(settings), _) if is_about_settings => {
+                (&mut settings.failure, &mut settings.overridden, Vec::new())
+            }
             (.., Some(it)) => {
-                (&mut it.failure, &mut it.overridden, (it.phase != RolloutPhase::RollingBack).then_some(it.digest))
+                let files = it.list_files().filter(|_| it.phase != RolloutPhase::RollingBack);
+                let digests: Vec<_> = files.map(|file| file.digest).collect();
+                (&mut it.failure, &mut it.overridden, digests)
             }
             _ => return Err(CommandRefusal::NoRollout),
         };
@@ -259,7 +265,7 @@ impl UpgradeState {
             return Err(CommandRefusal::NoReason);
         }
         if failure.take_if(|failure| failure.node == name).is_some() {
-            self.verdicts.retain(|digest, _| Some(*digest) != condemned);
+            self.verdicts.retain(|digest, _| !condemned.contains(digest));
         } else if !self.leases.contains_key(name) && !nodes.iter().any(|node| node.name == name) {
             return Err(CommandRefusal::UnknownNode(name.to_owned()));
         }

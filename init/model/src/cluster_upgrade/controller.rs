@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::UpgradeConfig;
+use crate::cluster_upgrade::files::RolloutFile;
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep, RolloutKind, choose_next_nodes, find_newer_report};
 use crate::cluster_upgrade::report::{ClusterNode, StepProgress};
@@ -48,7 +49,8 @@ pub fn advance_rollout(object: &mut UpgradeObject, nodes: &[ClusterNode], now: U
         if step == NodeStep::Finish {
             rollout.snapshot_node.get_or_insert_with(|| node.name.clone());
         }
-        let mut sources = choose_sources(rollout, nodes, now.wrapping_add(state.leases.len() as u64));
+        let file = rollout.find_node_file(node).unwrap_or(&rollout.file);
+        let mut sources = choose_sources(file, nodes, now.wrapping_add(state.leases.len() as u64));
         // A control plane asks workers last.
         if node.is_control_plane {
             sources.reverse();
@@ -139,7 +141,8 @@ fn collect_outcome(state: &mut UpgradeState, lease: &UpgradeLease, node: Option<
         Some(StepProgress::Done) => "the node reports success, but has not changed".to_owned(),
         Some(StepProgress::Failed(reason)) => limit_text(reason),
         Some(StepProgress::Condemned(reason)) => {
-            state.verdicts.entry(rollout.digest).or_insert_with(|| limit_text(&format!("on {}: {reason}", node.name)));
+            let digest = rollout.find_node_file(node).unwrap_or(&rollout.file).digest;
+            state.verdicts.entry(digest).or_insert_with(|| limit_text(&format!("on {}: {reason}", node.name)));
             limit_text(reason)
         }
     };
@@ -203,8 +206,8 @@ impl Rollout {
 
 /// Spreads transfers over the workers that have the file. Control planes are the last resort, because their disks
 /// belong to etcd, and because no lying worker can displace them.
-fn choose_sources(rollout: &Rollout, nodes: &[ClusterNode], rotation: u64) -> Vec<IpAddr> {
-    let (control_planes, workers) = rollout.list_sources(nodes).into_iter().partition(|node| node.is_control_plane);
+fn choose_sources(file: &RolloutFile, nodes: &[ClusterNode], rotation: u64) -> Vec<IpAddr> {
+    let (control_planes, workers) = file.list_sources(nodes).into_iter().partition(|node| node.is_control_plane);
     let take_two = |mut group: Vec<&ClusterNode>| {
         let first = rotation as usize % group.len().max(1);
         group.rotate_left(first);

@@ -97,8 +97,9 @@ impl BudgetRecord {
 impl Rollout {
     /// Whether the node reboots for this step, or gets another minor version of the kubelet.
     fn stops_pods(&self, node: &ClusterNode, step: NodeStep) -> bool {
-        let reboots = self.options.reboot || self.manifest.needs_reboot || self.manifest.os_image.is_some();
-        let is_older = node.report.as_ref().is_some_and(|it| it.effective_version.minor < self.manifest.version.minor);
+        let manifest = &self.find_node_file(node).unwrap_or(&self.file).manifest;
+        let reboots = self.options.reboot || manifest.needs_reboot || manifest.os_image.is_some();
+        let is_older = node.report.as_ref().is_some_and(|it| it.effective_version.minor < manifest.version.minor);
         match step {
             NodeStep::Install => reboots || (!node.is_control_plane && is_older),
             NodeStep::RollBack => reboots || (!node.is_control_plane && self.previous_minor.is_some()),

@@ -19,11 +19,14 @@ pub fn judge_step(rollout: &Rollout, lease: &UpgradeLease, status: &ReleaseStatu
     let mut attempts = status.table.slots.values().filter(|content| content.options.lease == Some(lease.number));
     let conclude =
         |problem: &Option<String>| problem.as_deref().map(limit_text).map_or(StepProgress::Done, StepProgress::Failed);
+    let digest = rollout.find_file(&status.os_image.info).map(|file| file.digest);
     match (lease.step, status.find_minor_upgrade()) {
-        (NodeStep::Install, _) if status.runs(rollout.version(), rollout.digest) => Some(StepProgress::Done),
+        (NodeStep::Install, _) if digest.is_some_and(|it| status.runs(rollout.version(), it)) => {
+            Some(StepProgress::Done)
+        }
         // A restored etcd may repeat the number of a lease for another file.
         (NodeStep::Install, _) => {
-            attempts.find(|content| content.digest == rollout.digest).map(|content| match content.state {
+            attempts.find(|content| Some(content.digest) == digest).map(|content| match content.state {
                 SlotState::Condemned => StepProgress::Condemned(content.reason.clone()),
                 _ => StepProgress::Failed(content.reason.clone()),
             })
@@ -37,10 +40,15 @@ pub fn judge_step(rollout: &Rollout, lease: &UpgradeLease, status: &ReleaseStatu
     }
 }
 
+/// Whether the machine runs one of the rollout's files.
+pub fn runs_rollout(rollout: &Rollout, status: &ReleaseStatus) -> bool {
+    rollout.list_files().any(|file| status.runs(rollout.version(), file.digest))
+}
+
 /// Returns the slot from which the rollout's release runs, or is about to.
 pub fn find_slot_to_leave(rollout: &Rollout, status: &ReleaseStatus) -> Option<Slot> {
-    let runs = status.runs(rollout.version(), rollout.digest);
-    let mut copies = status.table.slots.iter().filter(|(_, content)| content.digest == rollout.digest);
+    let runs = runs_rollout(rollout, status);
+    let mut copies = status.table.slots.iter().filter(|(_, content)| rollout.has_file(content.digest));
     copies.find(|(_, it)| it.state.is_upgrading() || (runs && it.state == SlotState::Committed)).map(|(slot, _)| *slot)
 }
 

@@ -9,6 +9,7 @@
 //! 4. [`holder`] tells a node with a lease what to do. The node answers in its [`report`].
 //! 5. [`view`] is what admins are told.
 //!
+//! [`files`] gives each node the file of its architecture and platform.
 //! [`disruption`] lets reboots wait for holds and budgets, and [`catch_up`] returns to earlier rollouts.
 //! The cluster's [`settings`] and the [`replacement`] of its keys use the same object, leases and reports.
 
@@ -17,6 +18,7 @@ pub mod commands;
 pub mod config;
 pub mod controller;
 pub mod disruption;
+pub mod files;
 pub mod holder;
 pub mod keys;
 pub mod object;
@@ -35,11 +37,12 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::UnixSeconds;
+use crate::cluster_upgrade::files::RolloutFile;
 use crate::cluster_upgrade::order::{NodeStep, RolloutKind};
 use crate::console_text::limit_text;
 use crate::release::manifest::Digest;
 use crate::release::signature::{KeyId, PublicSigningKey};
-use crate::release::{ReleaseManifest, ReleaseVersion, TargetVersion};
+use crate::release::{ReleaseVersion, TargetVersion};
 use crate::slots::LaterFields;
 use crate::upgrade::UpgradeOptions;
 
@@ -99,10 +102,15 @@ pub struct UpgradeState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Rollout {
-    pub digest: Digest,
-    pub length: u64,
-    /// Only for planning: each node verifies the file itself.
-    pub manifest: ReleaseManifest,
+    /// The only file that a kubeboot of 0.1.0 knows.
+    #[serde(flatten)]
+    pub file: RolloutFile,
+    /// The same version for other architectures and platforms.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further_files: Vec<RolloutFile>,
+    /// The variant whose OS images the nodes without one get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_variant: Option<String>,
     pub options: UpgradeOptions,
     /// The number of the event that started it.
     pub number: u64,
@@ -204,6 +212,6 @@ impl UpgradeState {
 
 impl Rollout {
     pub fn version(&self) -> TargetVersion {
-        self.manifest.target_version()
+        self.file.manifest.target_version()
     }
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificates::UnixSeconds;
 use crate::cluster_upgrade::config::{ConfigError, UpgradeConfig};
+use crate::cluster_upgrade::files::RolloutFile;
 use crate::cluster_upgrade::report::{ClusterNode, NodeReport};
 use crate::cluster_upgrade::{Rollout, RolloutPhase, UpgradeState};
 use crate::newer_data::NewerData;
@@ -13,7 +14,7 @@ use crate::preflight::format_size;
 use crate::release::TargetVersion;
 use crate::release::compatibility::{StagingContext, find_staging_errors};
 use crate::slots::minor::MinorStep;
-use crate::upgrade::rules::{Refusal, check_os_image_fits, name_rule, refuse};
+use crate::upgrade::rules::{Refusal, name_rule, refuse};
 
 /// What a node does with one lease. All control planes take one step before any takes the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -139,10 +140,14 @@ impl Rollout {
     /// Returns a node's next step, whether or not it can take it now.
     pub(super) fn find_step(&self, report: &NodeReport) -> Option<NodeStep> {
         if self.phase == RolloutPhase::RollingBack {
-            return report.installed.contains(&self.digest).then_some(NodeStep::RollBack);
+            return report.installed.iter().any(|digest| self.has_file(*digest)).then_some(NodeStep::RollBack);
         }
         let TargetVersion::Release(version) = self.version() else {
             return (report.os_image.version() < self.version()).then_some(NodeStep::Install);
+        };
+        let Some(file) = self.find_file(&report.os_image.info) else {
+            let is_behind = report.effective_version < version || report.minor_step != MinorStep::Complete;
+            return is_behind.then_some(NodeStep::Install);
         };
         // Catching up never undoes what an admin has installed since.
         let may_replace = report.version <= version || (self.options.force && self.idle_since.is_none());
@@ -150,29 +155,31 @@ impl Rollout {
             MinorStep::Emulated if report.effective_version != report.version => Some(NodeStep::Finish),
             // A factory release that is only a last resort emulates too, and needs a slot to finish in.
             _ if report.effective_version != report.version => Some(NodeStep::Install),
-            _ if report.digest != self.digest && may_replace => Some(NodeStep::Install),
+            _ if report.digest != file.digest && may_replace => Some(NodeStep::Install),
             MinorStep::Emulated => Some(NodeStep::Finish),
             MinorStep::Finished => Some(NodeStep::UpgradeKubelet),
             MinorStep::Complete => None,
         }
     }
 
-    /// Returns a rule by which the node would refuse the file.
+    /// Returns a rule by which the node would refuse its file.
     pub(super) fn find_obstacle(&self, report: &NodeReport) -> Option<Refusal> {
-        let (now, os_level) = (self.manifest.created.min(self.manifest.expires), report.os_image.info.level);
+        let Some(RolloutFile { manifest, length, .. }) = self.find_file(&report.os_image.info) else {
+            return Some(self.refuse_without_file(&report.os_image.info));
+        };
+        let (now, os_level) = (manifest.created.min(manifest.expires), report.os_image.info.level);
         let context = StagingContext { now, os_level, running: report.effective_version, lowest_allowed: None };
-        let errors = find_staging_errors(&self.manifest, &context);
-        let broken = errors.iter().find_map(|error| name_rule(&self.manifest, error));
+        let errors = find_staging_errors(manifest, &context);
+        let broken = errors.iter().find_map(|error| name_rule(manifest, error));
         broken.or_else(|| self.check_next_etcd(report)).or_else(|| {
-            let reason =
-                format!("/var can't spare {}. Fix: enlarge the disk, or delete pods", format_size(self.length));
-            (report.spare_bytes < self.length).then(|| refuse("disk-space", reason))
+            let reason = format!("/var can't spare {}. Fix: enlarge the disk, or delete pods", format_size(*length));
+            (report.spare_bytes < *length).then(|| refuse("disk-space", reason))
         })
     }
 
     /// Finds the nodes that would refuse a later etcd than that of 0dd3f56 only when their turn has come.
     fn check_next_etcd(&self, report: &NodeReport) -> Option<Refusal> {
-        let manifest = &self.manifest;
+        let manifest = &self.file.manifest;
         let is_next_minor = manifest.os_image.is_none() && report.effective_version.minor < manifest.version.minor;
         let fix = if !is_next_minor || manifest.etcd_minor() <= Some((3, 6)) {
             return None;
@@ -198,9 +205,9 @@ impl Rollout {
         if self.phase == RolloutPhase::Emulating && (is_worker || !installs) {
             return NodeStanding::AwaitsFinish;
         }
-        let misfit = self.manifest.os_image.as_ref().and_then(|image| check_os_image_fits(image, &report.os_image));
+        let misfit = self.find_misfit(report);
         // A machine that joins or returns after the file has expired must not stop later upgrades by its failure.
-        let expires = self.manifest.expires;
+        let expires = self.find_file(&report.os_image.info).unwrap_or(&self.file).manifest.expires;
         let is_late = (is_worker || self.idle_since.is_some()) && node.heartbeat.is_some_and(|now| now > expires);
         let expiry =
             is_late.then(|| refuse("expiry", format!("the file expired at {expires}. Fix: roll out a newer one")));
@@ -228,18 +235,13 @@ impl Rollout {
         due
     }
 
-    pub(super) fn list_sources<'a>(&self, nodes: &'a [ClusterNode]) -> Vec<&'a ClusterNode> {
-        let has_file = |node: &&ClusterNode| node.report.as_ref().is_some_and(|it| it.files.contains(&self.digest));
-        nodes.iter().filter(|node| node.is_ready).filter(has_file).collect()
-    }
-
     /// Checks that a control plane lets `next` take this step.
     fn check_control_plane(&self, node: &ClusterNode, next: &ClusterNode, step: NodeStep) -> Result<(), WaitReason> {
         if self.overridden.contains_key(&node.name) {
             // It would come back with an API server that is older than the cluster's data or kubelets.
             let is_behind =
-                node.report.as_ref().is_none_or(|it| it.effective_version.minor < self.manifest.version.minor);
-            if is_behind && self.phase == RolloutPhase::Upgrading && self.manifest.os_image.is_none() {
+                node.report.as_ref().is_none_or(|it| it.effective_version.minor < self.file.manifest.version.minor);
+            if is_behind && self.phase == RolloutPhase::Upgrading && !self.is_os_image() {
                 return Err(WaitReason::ControlPlaneBehind(node.name.clone()));
             }
             if !next.is_control_plane {
@@ -309,8 +311,12 @@ pub fn choose_next_nodes<'a>(
     others.iter().try_for_each(|node| rollout.check_control_plane(node, next, step))?;
     let is_alone = next.is_control_plane || !holders.is_empty() || !rollout.has_canary_passed;
     due.retain(|(node, _)| node.is_control_plane == next.is_control_plane);
+    rollout.limit_untried_files(&mut due, state, nodes);
     due.truncate(if is_alone { 1 } else { config.max_unavailable }.saturating_sub(state.leases.len()));
-    if step == NodeStep::Install && !due.is_empty() && rollout.list_sources(nodes).is_empty() {
+    let is_needed = |file: &&RolloutFile| {
+        due.iter().any(|(node, _)| rollout.find_node_file(node).is_some_and(|own| own.digest == file.digest))
+    };
+    if step == NodeStep::Install && rollout.list_files().filter(is_needed).any(|it| it.list_sources(nodes).is_empty()) {
         return Err(WaitReason::NoSource);
     }
     let find_wait = |next: &(&ClusterNode, NodeStep)| state.find_disruption_wait(config, *next, nodes, now);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_upgrade::files::{RolloutFile, sort_files};
 use crate::cluster_upgrade::object::UpgradeObject;
 use crate::cluster_upgrade::order::{NodeStanding, NodeStep};
 use crate::cluster_upgrade::report::{ClusterNode, NodeReport};
@@ -13,18 +14,54 @@ use crate::release::manifest::Digest;
 use crate::release::{TargetVersion, VerifiedRelease};
 use crate::slots::minor::MinorStep;
 use crate::upgrade::UpgradeOptions;
+use crate::upgrade::packages::list_lost_packages;
 use crate::upgrade::plan::offer_factory_release;
 use crate::upgrade::readmission::describe_ended_pods;
 use crate::upgrade::rules::{Refusal, UNFINISHED_MINOR_FIX, check_debug_image, check_os_image_fits, refuse};
 
 /// How many minor versions a kubelet may be older than an API server (Kubernetes version skew policy).
 pub const MAX_KUBELET_MINOR_SKEW: u32 = 3;
+/// A sentence names this many nodes.
+const MAX_NAMED: usize = 10;
+
+/// What an admin or the setting `release` wants on all nodes.
+#[derive(Debug, Clone)]
+pub struct RolloutInputs {
+    pub release: VerifiedRelease,
+    /// The files for other architectures and platforms.
+    pub further_releases: Vec<VerifiedRelease>,
+    pub options: UpgradeOptions,
+    pub adopted_variant: Option<String>,
+}
+
+impl RolloutInputs {
+    pub fn new(release: VerifiedRelease, options: UpgradeOptions) -> Self {
+        RolloutInputs { release, further_releases: Vec::new(), options, adopted_variant: None }
+    }
+
+    /// Returns none if there is no file.
+    pub fn from_releases(releases: impl IntoIterator<Item = VerifiedRelease>, options: UpgradeOptions) -> Option<Self> {
+        let mut releases = releases.into_iter();
+        let first = RolloutInputs::new(releases.next()?, options);
+        Some(RolloutInputs { further_releases: releases.collect(), ..first })
+    }
+
+    pub fn list_releases(&self) -> impl Iterator<Item = &VerifiedRelease> {
+        std::iter::once(&self.release).chain(&self.further_releases)
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct ClusterPlan {
     pub to: TargetVersion,
     pub digest: Digest,
+    /// The file of each architecture or platform, if there are several.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub files: BTreeMap<String, Digest>,
+    /// The nodes that are behind and have no file, by the architecture or the platform that they need.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub missing_files: BTreeMap<String, Vec<String>>,
     pub steps: Vec<PlannedStep>,
     pub passed_over: BTreeMap<String, String>,
     pub notes: Vec<String>,
@@ -50,23 +87,31 @@ fn list_reports(nodes: &[ClusterNode]) -> impl Iterator<Item = (&str, &NodeRepor
     nodes.iter().filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
 }
 
-/// Builds the rollout of a genuine file. Repeating the command for the latest rollout keeps its phase.
-pub fn build_rollout(
-    release: &VerifiedRelease,
-    options: UpgradeOptions,
-    state: &UpgradeState,
-    nodes: &[ClusterNode],
-) -> Rollout {
-    let manifest = release.manifest.clone();
+fn format_names(names: &[String]) -> String {
+    let (named, rest) = names.split_at(names.len().min(MAX_NAMED));
+    named.join(", ") + &if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) }
+}
+
+/// Builds the rollout of genuine files. Repeating the command for a rollout keeps its phase, and its other good files.
+pub fn build_rollout(inputs: &RolloutInputs, state: &UpgradeState, nodes: &[ClusterNode]) -> Rollout {
+    let manifest = &inputs.release.manifest;
     let newest = list_reports(nodes).filter(|(_, it)| it.is_control_plane).map(|(_, it)| it.effective_version).max();
     let previous_minor = newest.filter(|old| manifest.os_image.is_none() && old.minor < manifest.version.minor);
     let phase = if previous_minor.is_some() { RolloutPhase::Emulating } else { RolloutPhase::Upgrading };
-    let same = state.list_rollouts().find(|it| it.digest == release.digest && it.phase != RolloutPhase::RollingBack);
+    let given: Vec<_> = inputs.list_releases().map(RolloutFile::from).collect();
+    let same = state.list_rollouts().find(|it| it.phase != RolloutPhase::RollingBack && it.is_continued_by(&given));
+    let is_kept = |file: &&RolloutFile| {
+        !state.verdicts.contains_key(&file.digest)
+            && given.iter().all(|new| new.digest != file.digest && new.target() != file.target())
+    };
+    let mut files: Vec<_> =
+        given.iter().chain(same.into_iter().flat_map(Rollout::list_files).filter(is_kept)).cloned().collect();
+    sort_files(&mut files, nodes);
     Rollout {
-        digest: release.digest,
-        length: release.length,
-        manifest,
-        options,
+        file: files.remove(0),
+        further_files: files,
+        adopted_variant: inputs.adopted_variant.clone(),
+        options: inputs.options,
         number: 0,
         phase: same.map_or(phase, |same| same.phase),
         idle_since: None,
@@ -88,9 +133,11 @@ pub fn plan_rollout(
     dropped_objects: &[String],
 ) -> ClusterPlan {
     let whole = Rollout { phase: RolloutPhase::Upgrading, ..rollout.clone() };
-    let mut refusals = check_state(rollout, object);
+    let mut refusals = Vec::from_iter(rollout.check_files());
+    refusals.extend(check_state(rollout, object));
     refusals.extend(list_reports(nodes).filter_map(|(name, report)| check_node(rollout, name, report)));
-    refusals.extend(check_os_image(&whole, nodes));
+    refusals.extend(whole.list_files().find_map(|file| check_os_image(&whole, file, nodes)));
+    refusals.extend(check_older_control_planes(rollout, nodes));
     let silent = nodes.iter().find(|node| node.is_control_plane && node.report.is_none());
     if let Some(newer) = silent.and_then(|node| node.newer_report.as_ref()) {
         refusals.push(refuse("version-skew", format!("{}. Fix: name that control plane with --node", newer.reason)));
@@ -108,9 +155,12 @@ pub fn plan_rollout(
         NodeStanding::PassedOver(reason) => Some((node.name.clone(), reason)),
         _ => None,
     };
+    let named_files = rollout.list_files().filter(|_| !rollout.further_files.is_empty());
     ClusterPlan {
         to: rollout.version(),
-        digest: rollout.digest,
+        digest: rollout.file.digest,
+        files: named_files.map(|file| (file.target().to_string(), file.digest)).collect(),
+        missing_files: whole.list_missing_files(nodes),
         steps: list_steps(&whole, nodes),
         passed_over: nodes.iter().filter_map(find_reason).collect(),
         notes: list_notes(rollout, object, nodes),
@@ -119,8 +169,9 @@ pub fn plan_rollout(
 }
 
 fn list_steps(rollout: &Rollout, nodes: &[ClusterNode]) -> Vec<PlannedStep> {
-    let (manifest, mut steps) = (&rollout.manifest, Vec::new());
+    let mut steps = Vec::new();
     for (node, first) in rollout.list_due_nodes(nodes) {
+        let manifest = &rollout.find_node_file(node).unwrap_or(&rollout.file).manifest;
         let is_control_plane = node.is_control_plane;
         let changes_minor = manifest.os_image.is_none()
             && node.report.as_ref().is_some_and(|report| report.effective_version.minor < manifest.version.minor);
@@ -156,8 +207,9 @@ fn list_notes(rollout: &Rollout, object: &UpgradeObject, nodes: &[ClusterNode]) 
             previous.format_minor()
         ));
     }
-    let factory = rollout.manifest.version;
-    if rollout.manifest.os_image.is_some() && list_reports(nodes).any(|(_, report)| report.version < factory) {
+    notes.extend(describe_image_changes(rollout, nodes));
+    let factory = rollout.file.manifest.version;
+    if rollout.is_os_image() && list_reports(nodes).any(|(_, report)| report.version < factory) {
         notes.push(format!("On the new image, {}.", offer_factory_release(factory)));
     }
     notes.extend(object.state.rollout.as_ref().and_then(|latest| describe_nodes_left_behind(latest, rollout, nodes)));
@@ -172,9 +224,26 @@ fn list_notes(rollout: &Rollout, object: &UpgradeObject, nodes: &[ClusterNode]) 
     notes
 }
 
+/// Names the nodes that get a variant, and those that lose packages because the admin forces the upgrade.
+fn describe_image_changes(rollout: &Rollout, nodes: &[ClusterNode]) -> Vec<String> {
+    let mut changes = BTreeMap::<String, Vec<String>>::new();
+    for (node, _) in rollout.list_due_nodes(nodes) {
+        let image = rollout.find_node_file(node).and_then(|file| file.manifest.os_image.as_ref());
+        let Some((image, running)) = image.zip(node.report.as_ref().map(|it| &it.os_image.info)) else { continue };
+        let lost = list_lost_packages(image, running);
+        let adoption =
+            (image.platform != running.platform).then(|| format!("{} replaces {}", image.platform, running.platform));
+        let loss = (!lost.is_empty()).then(|| format!("The upgrade REMOVES {}", lost.join(", ")));
+        for change in adoption.into_iter().chain(loss) {
+            changes.entry(change).or_default().push(node.name.clone());
+        }
+    }
+    changes.iter().map(|(change, names)| format!("{change} on {}.", format_names(names))).collect()
+}
+
 /// Only a complete rollout goes on catching nodes up, and an OS image does not bring a release, nor a release an image.
 fn describe_nodes_left_behind(latest: &Rollout, next: &Rollout, nodes: &[ClusterNode]) -> Option<String> {
-    let is_other_kind = latest.manifest.os_image.is_some() != next.manifest.os_image.is_some();
+    let is_other_kind = latest.is_os_image() != next.is_os_image();
     let behind: Vec<_> =
         list_reports(nodes).filter(|(_, report)| latest.find_step(report).is_some()).map(|(name, _)| name).collect();
     (is_other_kind && !latest.is_complete() && !behind.is_empty()).then(|| {
@@ -188,37 +257,52 @@ fn describe_nodes_left_behind(latest: &Rollout, next: &Rollout, nodes: &[Cluster
 
 fn check_state(rollout: &Rollout, object: &UpgradeObject) -> Vec<Refusal> {
     let running = object.state.find_running_rollout();
-    let other = running.filter(|other| other.digest != rollout.digest || other.phase == RolloutPhase::RollingBack);
+    let is_repeated = |other: &Rollout| {
+        other.file.digest == rollout.file.digest && other.list_files().all(|file| rollout.has_file(file.digest))
+    };
+    let other = running.filter(|other| !is_repeated(other) || other.phase == RolloutPhase::RollingBack);
     let other = other.map(|other| {
         let fix = "wait for it (kubeboot upgrade status --wait), or end it (kubeboot rollback --cluster)";
         refuse("one-at-a-time", format!("the cluster's upgrade to {} has not ended. Fix: {fix}", other.version()))
     });
-    let verdict = object.state.verdicts.get(&rollout.digest).filter(|_| !rollout.options.force).map(|verdict| {
-        refuse(
-            "condemned",
-            format!("{} was condemned {verdict}. Fix: use another one, or add --force", rollout.version()),
-        )
+    let verdict = object.state.find_verdict(rollout).filter(|_| !rollout.options.force).map(|(file, verdict)| {
+        let target = if rollout.further_files.is_empty() { String::new() } else { format!(" for {}", file.target()) };
+        let version = rollout.version();
+        refuse("condemned", format!("{version}{target} was condemned {verdict}. Fix: use another one, or add --force"))
     });
     let config = object.parse_config().err().map(|error| refuse("settings", error));
     [other, verdict, config].into_iter().flatten().collect()
 }
 
 /// Nodes that were installed from another build of the same version stop no upgrade of the others.
-fn check_os_image(rollout: &Rollout, nodes: &[ClusterNode]) -> Option<Refusal> {
-    let image = rollout.manifest.os_image.as_ref()?;
+fn check_os_image(rollout: &Rollout, file: &RolloutFile, nodes: &[ClusterNode]) -> Option<Refusal> {
+    let image = file.manifest.os_image.as_ref()?;
     let running: Vec<_> = list_reports(nodes)
         .map(|(_, report)| &report.os_image)
-        .filter(|it| it.info.platform == image.platform)
+        .filter(|it| rollout.find_file(&it.info).is_some_and(|own| own.digest == file.digest))
         .collect();
     if running.iter().all(|running| image.reuses_version_of(&running.info)) {
         return check_os_image_fits(image, running.first()?);
     }
-    running.iter().filter(|_| !rollout.options.force).find_map(|running| check_debug_image(&rollout.manifest, running))
+    running.iter().filter(|_| !rollout.options.force).find_map(|running| check_debug_image(&file.manifest, running))
+}
+
+/// A control plane of 0.1.0 would grant every other one a lease for the first file, and take no other for a success.
+fn check_older_control_planes(rollout: &Rollout, nodes: &[ClusterNode]) -> Option<Refusal> {
+    let list_control_planes = || list_reports(nodes).filter(|(_, report)| report.is_control_plane);
+    let (older, _) = list_control_planes().find(|(_, report)| !report.chooses_file && !rollout.is_os_image())?;
+    let has_other_file = list_control_planes()
+        .any(|(_, it)| rollout.find_file(&it.os_image.info).is_none_or(|file| file.digest != rollout.file.digest));
+    let reason = format!(
+        "the release of {older} knows no other architecture than amd64. Fix: first upgrade that machine alone: \
+         kubeboot --node {older} upgrade RELEASE"
+    );
+    has_other_file.then(|| refuse("version-skew", reason))
 }
 
 fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refusal> {
-    let (old, new) = (report.effective_version, rollout.manifest.version);
-    let is_release = rollout.manifest.os_image.is_none();
+    let (old, new) = (report.effective_version, rollout.file.manifest.version);
+    let is_release = !rollout.is_os_image();
     let skew =
         |rule: &str, fix: &str| Some(refuse("version-skew", format!("{name} runs {old}, and {rule}. Fix: {fix}")));
     if !report.is_control_plane {
@@ -228,7 +312,7 @@ fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refu
             .filter(|_| is_too_old);
     }
     let repairs_finish = is_release && rollout.phase == RolloutPhase::Upgrading && new.minor == report.version.minor;
-    if report.minor_step != MinorStep::Complete && report.digest != rollout.digest && !repairs_finish {
+    if report.minor_step != MinorStep::Complete && !rollout.has_file(report.digest) && !repairs_finish {
         let reason =
             format!("the upgrade of {name} to {} is not complete. Fix: {UNFINISHED_MINOR_FIX}", report.version);
         Some(refuse("unfinished-minor", reason))
@@ -240,8 +324,10 @@ fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refu
         let fix = "use kubeboot rollback --cluster, or add --force";
         Some(refuse("downgrade", format!("{new} is older than {old} on {name}. Fix: {fix}")))
     } else {
-        let obstacle =
-            rollout.find_obstacle(report).filter(|_| rollout.find_step(report) == Some(NodeStep::Install))?;
+        // A control plane may keep its OS image while others get a new one, but not its release.
+        let is_meant = is_release || rollout.find_file(&report.os_image.info).is_some();
+        let installs = is_meant && rollout.find_step(report) == Some(NodeStep::Install);
+        let obstacle = rollout.find_obstacle(report).filter(|_| installs)?;
         Some(Refusal { reason: format!("{name}: {}", obstacle.reason), ..obstacle })
     }
 }
@@ -249,7 +335,13 @@ fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refu
 impl ClusterPlan {
     /// Formats the plan for people, without the refusals.
     pub fn render(&self) -> String {
-        let mut text = format!("Upgrade of the cluster to {} ({})\n", self.to, self.digest.abbreviate());
+        let describe_missing = |(target, names): (&String, &Vec<String>)| {
+            format!("There is NO FILE for {target}, which leaves out {}.\n", format_names(names))
+        };
+        let mut text: String = self.missing_files.iter().map(describe_missing).collect();
+        let files: Vec<_> = self.files.iter().map(|(target, it)| format!("{target}: {}", it.abbreviate())).collect();
+        let files = if files.is_empty() { self.digest.abbreviate() } else { files.join(", ") };
+        text += &format!("Upgrade of the cluster to {} ({files})\n", self.to);
         text += &match self.steps.is_empty() {
             true => "No node has anything to do now.\n".to_owned(),
             false => render_table(["NODE", "STEP", "WHAT", "PODS"], self.steps.iter().map(PlannedStep::to_row)),

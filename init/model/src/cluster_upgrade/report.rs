@@ -47,6 +47,9 @@ pub struct NodeReport {
     /// Whether the node's kubeboot takes a release with etcd's next minor version. 0.1.0-beta does not.
     #[serde(default)]
     pub takes_next_etcd: bool,
+    /// Whether the node's kubeboot finds its own file in a rollout. 0.1.0 takes the first one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub chooses_file: bool,
     /// None if the node's kubeboot does not know the cluster's settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<SettingsReport>,
@@ -89,6 +92,7 @@ impl NodeReport {
             files,
             lease: None,
             takes_next_etcd: true,
+            chooses_file: true,
             settings: None,
             keys: None,
             kubeboot: Some(env!("CARGO_PKG_VERSION").to_owned()),

@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod disruption;
+mod files;
 mod leases;
 mod replacement;
 mod settings;
@@ -12,7 +13,7 @@ use crate::cluster_status::verdict::ClusterObservation;
 use crate::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
 use crate::cluster_upgrade::controller::{advance_rollout, only_waits_for_holders};
 use crate::cluster_upgrade::object::UpgradeObject;
-use crate::cluster_upgrade::plan::{ClusterPlan, build_rollout, plan_rollout};
+use crate::cluster_upgrade::plan::{ClusterPlan, RolloutInputs, build_rollout, plan_rollout};
 use crate::cluster_upgrade::report::{ClusterNode, NodeReport, StepProgress, has_older_control_plane};
 use crate::cluster_upgrade::view::ClusterUpgradeView;
 use crate::cluster_upgrade::*;
@@ -46,7 +47,7 @@ pub(crate) fn build_report(is_control_plane: bool, version: ReleaseVersion) -> N
         os_image: RunningOsImage {
             info: OsImageInfo { level: 1, version: 1, ..OsImageInfo::default() },
             has_boot_loader: true,
-            needs_same_signer: false,
+            ..RunningOsImage::default()
         },
         spare_bytes: 1 << 30,
         is_settled: true,
@@ -54,6 +55,7 @@ pub(crate) fn build_report(is_control_plane: bool, version: ReleaseVersion) -> N
         files: vec![NEW],
         lease: None,
         takes_next_etcd: true,
+        chooses_file: true,
         keys: None,
         settings: None,
         kubeboot: None,
@@ -88,7 +90,11 @@ impl Cluster {
 
     fn start(&mut self, force: bool) -> ClusterPlan {
         let options = UpgradeOptions { force, ..UpgradeOptions::DEFAULT };
-        let rollout = build_rollout(&self.release, options, &self.object.state, &self.nodes);
+        self.start_with(&RolloutInputs::new(self.release.clone(), options))
+    }
+
+    fn start_with(&mut self, inputs: &RolloutInputs) -> ClusterPlan {
+        let rollout = build_rollout(inputs, &self.object.state, &self.nodes);
         let plan = plan_rollout(&rollout, &self.object, &self.nodes, &[]);
         if plan.refusals.is_empty() {
             self.object.start_rollout(rollout, Some("ann"), self.now);

@@ -126,7 +126,7 @@ impl UpgradeState {
     /// Returns the ways on if the upgrade has stopped, without the commands that would be refused.
     pub fn advise_on_stopped_upgrade(&self) -> Option<String> {
         let rollout = self.rollout.as_ref()?;
-        let may_resume = rollout.phase == RolloutPhase::RollingBack || !self.verdicts.contains_key(&rollout.digest);
+        let may_resume = rollout.phase == RolloutPhase::RollingBack || self.find_verdict(rollout).is_none();
         // A rollback means the latest upgrade, and waits for nodes that catch up with another.
         let is_latest = self.other_rollouts.iter().all(|other| other.number < rollout.number);
         Some(rollout.failure.as_ref()?.advise_on_upgrade(may_resume, is_latest && rollout.snapshot_node.is_none()))

@@ -91,6 +91,8 @@ pub struct Facts {
     pub machine_id: Fact<MachineId>,
     /// The firmware's description of the machine.
     pub dmi: Dmi,
+    /// See [`is_u_boot`].
+    pub has_u_boot: bool,
     /// The container manager that this system runs under, such as `docker`; none on a physical or virtual machine.
     pub container: Option<String>,
     /// Interfaces, addresses and routes.
@@ -101,6 +103,14 @@ pub struct Facts {
     pub listening_sockets: Fact<Vec<ListeningSocket>>,
     /// The mount of the release that this node runs from.
     pub release_mount: Fact<ReleaseMount>,
+}
+
+/// Returns whether systemd-boot's variable `LoaderFirmwareInfo`, as efivarfs shows it, names U-Boot. The boot loader
+/// counts the tries of an OS image by renaming a file. U-Boot 2025.01 can't do that, and a later one may be built
+/// without it.
+pub fn is_u_boot(variable: &[u8]) -> bool {
+    // Four bytes of attributes come before the text in UTF-16.
+    variable.iter().skip(4).step_by(2).take(10).eq(b"Das U-Boot")
 }
 
 /// Name and address of a node that has been set up. The name never changes, and the address only if it is gone.

@@ -20,6 +20,7 @@ pub fn cidr(text: &str) -> Cidr {
 pub fn facts() -> Facts {
     Facts {
         belongs_to_cluster: false,
+        has_u_boot: false,
         pinned: None,
         kernel: Kernel {
             release: "6.12.57+deb13-amd64".into(),

@@ -158,6 +158,14 @@ pub(super) fn check_cpus(context: &CheckContext) -> CheckOutcome {
     })
 }
 
+pub(super) fn check_boot_counting(context: &CheckContext) -> CheckOutcome {
+    if !context.facts.has_u_boot {
+        return CheckOutcome::Pass;
+    }
+    let problem = "the firmware is U-Boot, which may not count boots, so an OS image that fails would start for ever";
+    warning(problem, "use firmware of EDK II, or upgrade the OS image only with --force and within reach").into()
+}
+
 pub(super) fn check_swap(context: &CheckContext) -> CheckOutcome {
     check_if_known(&context.facts.swap, |areas| {
         if areas.is_empty() {

@@ -198,6 +198,12 @@ pub const CHECKS: &[PreflightCheck] = &[
         network::check_name_servers,
     ),
     define_new_node_check("mtu", "A packet larger than the path allows is dropped silently", network::check_mtu),
+    define_check(
+        "boot-counting",
+        Warning,
+        "A machine returns from an OS image that does not start only if its boots are counted",
+        machine::check_boot_counting,
+    ),
 ];
 
 /// Runs every check that applies to `role`.

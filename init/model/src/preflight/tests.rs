@@ -53,6 +53,10 @@ const CASES: &[(&str, &str, Role, &str, Change)] = &[
         facts.belongs_to_cluster = true;
     }),
     ("memory", "unchecked", Role::Init, "unknown", |facts, _| facts.memory = Fact::Unknown("can't read it".into())),
+    ("boot-counting", "warning", Role::Worker, "U-Boot", |facts, _| {
+        let text = "Das U-Boot 8229.256\0".encode_utf16().flat_map(u16::to_le_bytes);
+        facts.has_u_boot = crate::facts::is_u_boot(&Vec::from_iter([6, 0, 0, 0].into_iter().chain(text)));
+    }),
     ("cpus", "warning", Role::Init, "one", |facts, _| facts.cpus = Fact::Known(1)),
     ("swap", "error", Role::Worker, "a partition", |facts, _| {
         facts.swap = Fact::Known(vec![Swap { path: "/dev/sda3".into(), bytes: 2 << 30 }]);

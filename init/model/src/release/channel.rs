@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::architecture::Architecture;
 use crate::certificates::UnixSeconds;
 use crate::release::manifest::Digest;
 use crate::release::signature::{KeyId, SignatureError};
+use crate::release::target::PlatformName;
 use crate::release::timestamp::Timestamp;
 use crate::release::{ReleaseKeys, ReleaseVersion, TargetVersion};
 
@@ -19,8 +21,10 @@ pub const MAX_INDEX_LENGTH: u64 = 1 << 20;
 pub struct ChannelIndex {
     /// Limits how long a server can hide newer releases behind an old index.
     pub expires: Timestamp,
-    /// What nodes upgrade to. Older nodes read this list strictly, so nothing else belongs into it.
+    /// What nodes of amd64 upgrade to. Older nodes read this list strictly, so nothing else belongs into it.
     pub files: Vec<ChannelEntry>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub arm64_files: Vec<ChannelEntry>,
     /// Every file that `image/publish` has put into the folder.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub downloads: Vec<ChannelDownload>,
@@ -68,6 +72,32 @@ pub enum ChannelIndexError {
 }
 
 impl ChannelIndex {
+    /// Returns an index without files.
+    pub fn new(expires: Timestamp) -> Self {
+        ChannelIndex { expires, files: Vec::new(), arm64_files: Vec::new(), downloads: Vec::new() }
+    }
+
+    /// Lists the files of an architecture, the oldest first.
+    pub fn list_files(&self, architecture: Architecture) -> &[ChannelEntry] {
+        match architecture {
+            Architecture::Amd64 => &self.files,
+            Architecture::Arm64 => &self.arm64_files,
+        }
+    }
+
+    pub fn list_all_files(&self) -> impl Iterator<Item = &ChannelEntry> {
+        self.files.iter().chain(&self.arm64_files)
+    }
+
+    pub fn add_file(&mut self, architecture: Architecture, entry: ChannelEntry) {
+        let files = match architecture {
+            Architecture::Amd64 => &mut self.files,
+            Architecture::Arm64 => &mut self.arm64_files,
+        };
+        files.push(entry);
+        files.sort_by_key(|entry| entry.version);
+    }
+
     /// Verifies the signature, and only then parses the index.
     pub fn verify(
         bytes: &[u8],
@@ -91,7 +121,7 @@ impl ChannelIndex {
         self.downloads.iter().filter(matches).max_by_key(|download| download.os)
     }
 
-    /// Returns the newest file whose version begins with `wanted`, such as `1.37` or `os`.
+    /// Returns the newest file for a machine of this platform whose version begins with `wanted`, such as `1.37` or `os`.
     pub fn find_newest(&self, wanted: &str, platform: &str) -> Option<&ChannelEntry> {
         let matches = |entry: &&ChannelEntry| {
             let version = entry.version.to_string();
@@ -99,7 +129,19 @@ impl ChannelIndex {
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '-']))
                 && entry.platform.as_ref().is_none_or(|own| own == platform)
         };
-        self.files.iter().filter(matches).max_by_key(|entry| entry.version)
+        let files = self.list_files(PlatformName::parse(platform).architecture);
+        files.iter().filter(matches).max_by_key(|entry| entry.version)
+    }
+
+    /// Returns the files of one version for machines of these platforms. The first platform that has any file decides
+    /// which version that is.
+    pub fn find_files(&self, wanted: &str, platforms: &[String]) -> Vec<&ChannelEntry> {
+        let Some(newest) = platforms.iter().find_map(|platform| self.find_newest(wanted, platform)) else {
+            return Vec::new();
+        };
+        let (version, mut seen) = (newest.version.to_string(), BTreeSet::new());
+        let files = platforms.iter().filter_map(|platform| self.find_newest(&version, platform));
+        files.filter(|entry| seen.insert(&entry.name)).collect()
     }
 }
 
@@ -122,11 +164,26 @@ mod tests {
             platform: platform.map(str::to_owned),
         };
         let files = [("1.37.10-1", None), ("1.37.1-9", None), ("os-2", Some("vm")), ("os-3", Some("metal"))];
+        let arm64_files = [("1.37.10-1", None), ("1.37.11-1", None), ("os-2", Some("vm-arm64-zfs"))];
+        let arm64_files = arm64_files.map(entry).map(|it| ChannelEntry { name: format!("{}-arm64", it.name), ..it });
         ChannelIndex {
-            expires: Timestamp::from_unix(100).unwrap(),
             files: files.map(entry).into(),
-            downloads: Vec::new(),
+            arm64_files: arm64_files.into(),
+            ..ChannelIndex::new(Timestamp::from_unix(100).unwrap())
         }
+    }
+
+    #[test]
+    fn mixed_cluster_gets_the_files_of_one_version() {
+        let index = build_index();
+        let find = |wanted, platforms: &str| {
+            let platforms: Vec<_> = platforms.split(' ').map(str::to_owned).collect();
+            Vec::from_iter(index.find_files(wanted, &platforms).iter().map(|entry| entry.name.as_str())).join(" ")
+        };
+        assert_eq!(find("1.37", "vm metal vm-arm64 vm-arm64-zfs"), "1.37.10-1 1.37.10-1-arm64");
+        assert_eq!(find("1.37", "vm-arm64 vm"), "1.37.11-1-arm64");
+        assert_eq!(find("os", "vm-arm64 vm metal vm-arm64-zfs"), "os-2 os-2-arm64");
+        assert_eq!(find("1.38", "vm"), "");
     }
 
     #[test]

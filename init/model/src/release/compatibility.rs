@@ -1,5 +1,6 @@
 //! Decides whether a genuine release can be used on this machine.
 
+use crate::architecture::Architecture;
 use crate::release::signature::KeyId;
 use crate::release::timestamp::Timestamp;
 use crate::release::{ReleaseManifest, ReleaseVersion};
@@ -32,6 +33,8 @@ pub enum IncompatibleReleaseError {
         /// The machine's clock.
         now: Timestamp,
     },
+    #[error("the file is for {file}, and this machine is {machine}. Fix: use one that was built with --arch {machine}")]
+    Architecture { file: Architecture, machine: Architecture },
     /// The release was made for other OS images.
     #[error("release {version} needs an OS image of level {min} to {max}; this one has level {os}. Fix: {}", if os < min { "upgrade the OS image first" } else { "use a newer release" })]
     OsLevel {
@@ -104,7 +107,10 @@ pub fn find_boot_errors(
 ) -> Vec<IncompatibleReleaseError> {
     let (version, range) = (manifest.version, manifest.os);
     let mut errors = Vec::new();
-    if !(range.min..=range.max).contains(&os_level) {
+    let [file, machine] = [range.min, os_level].map(Architecture::from_os_level);
+    if file != machine {
+        errors.push(IncompatibleReleaseError::Architecture { file, machine });
+    } else if !(range.min..=range.max).contains(&os_level) {
         errors.push(IncompatibleReleaseError::OsLevel { version, min: range.min, max: range.max, os: os_level });
     }
     if let Some(lowest_allowed) = lowest_allowed.filter(|lowest_allowed| version < *lowest_allowed) {

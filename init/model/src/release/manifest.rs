@@ -7,6 +7,7 @@ use std::str::FromStr;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
+use crate::architecture::Architecture;
 use crate::release::signature::KeyId;
 use crate::release::timestamp::Timestamp;
 use crate::release::verity::{BLOCK_SIZE, count_tree_blocks};
@@ -29,6 +30,9 @@ pub struct Digest(pub [u8; 32]);
 pub struct ReleaseManifest {
     /// Always [`FORMAT`].
     pub format: u32,
+    /// The processors that its programs run on.
+    #[serde(default, skip_serializing_if = "Architecture::is_amd64")]
+    pub architecture: Architecture,
     /// Kubernetes' version, `1.37.2`.
     pub kubernetes: String,
     /// Number of the build of this Kubernetes version.
@@ -77,7 +81,7 @@ pub struct OsImageInfo {
     /// Rises with each image. The boot loader starts the highest one.
     #[serde(default)]
     pub version: u32,
-    /// `vm` or `metal`.
+    /// See [`crate::release::target::PlatformName`].
     #[serde(default)]
     pub platform: String,
     /// Whether people can log in. Only the debug image allows it.
@@ -92,6 +96,9 @@ pub struct OsImageInfo {
     /// SHA-256 of the certificate whose key has signed the kernel image, for Secure Boot and for the TPM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signer: Option<String>,
+    /// The added packages, see [`crate::upgrade::packages`]. Images and manifests of 0.1.0 have no list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packages: Option<Vec<String>>,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -250,6 +257,9 @@ impl ReleaseManifest {
         ensure_equal(ITSELF, "verity.hash_offset", &(blocks * block_size), &verity.hash_offset)?;
         ensure_at_most("upgradable_from", self.version, self.upgradable_from)?;
         ensure_at_most("lowest_allowed", self.version, self.lowest_allowed)?;
+        for level in [self.os.min, self.os.max] {
+            ensure_equal(ITSELF, "architecture", &Architecture::from_os_level(level), &self.architecture)?;
+        }
         ensure_at_most("os.min", self.os.max, self.os.min)
     }
 

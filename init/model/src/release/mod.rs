@@ -27,6 +27,7 @@ pub mod distributor;
 pub mod manifest;
 mod read;
 pub mod signature;
+pub mod target;
 pub mod timestamp;
 pub mod trailer;
 pub mod verity;

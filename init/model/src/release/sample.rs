@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 
 use minisign::KeyPair;
 
+use crate::architecture::Architecture;
 use crate::release::manifest::{Digest, ErofsImage, FORMAT, OsLevelRange, VerityParameters};
 use crate::release::trailer::Extent;
 use crate::release::{ReleaseKeys, ReleaseManifest, Trailer, verity};
@@ -42,6 +43,7 @@ pub fn manifest() -> ReleaseManifest {
     let tree = verity::build_hash_tree(&mut padded.as_slice(), 2, &[7; 32]).unwrap();
     ReleaseManifest {
         format: FORMAT,
+        architecture: Architecture::Amd64,
         kubernetes: "1.37.2".into(),
         build: 3,
         version: "1.37.2-3".parse().unwrap(),
@@ -66,6 +68,12 @@ pub fn manifest() -> ReleaseManifest {
         removed_apis: Vec::new(),
         os_image: None,
     }
+}
+
+/// Returns the manifest of the same release for arm64.
+pub fn move_to_arm64(manifest: ReleaseManifest) -> ReleaseManifest {
+    let [min, max] = [manifest.os.min, manifest.os.max].map(|level| Architecture::Arm64.translate_os_level(level));
+    ReleaseManifest { architecture: Architecture::Arm64, os: OsLevelRange { min, max }, ..manifest }
 }
 
 /// Builds a release file with this manifest and this signature.

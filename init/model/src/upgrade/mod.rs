@@ -14,6 +14,7 @@
 pub mod checks;
 pub mod crash_message;
 pub mod os_image;
+pub mod packages;
 pub mod plan;
 pub mod readmission;
 pub mod rules;

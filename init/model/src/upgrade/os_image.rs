@@ -20,6 +20,9 @@ pub struct RunningOsImage {
     /// Whether an image of another signer would not start: Secure Boot is on, or `/var` is encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_same_signer: bool,
+    /// See [`crate::facts::is_u_boot`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_u_boot: bool,
 }
 
 impl RunningOsImage {

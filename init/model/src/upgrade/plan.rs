@@ -11,6 +11,7 @@ use crate::release::signature::KeyId;
 use crate::release::{ReleaseVersion, TargetVersion, VerifiedRelease};
 use crate::slots::{ActiveRelease, ReleaseLocation, Slot, SlotState, Slots};
 use crate::upgrade::os_image::{RunningOsImage, choose_os_image_task};
+use crate::upgrade::packages::list_lost_packages;
 use crate::upgrade::readmission::describe_ended_pods;
 use crate::upgrade::rules::{self, Refusal, refuse};
 use crate::upgrade::{UpgradeOptions, choose_task};
@@ -63,6 +64,12 @@ pub struct UpgradePlan {
     /// The pods that end although all others keep running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended_pods: Vec<String>,
+    /// The machine's platform and that of the OS image, if they differ.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platforms: Option<[String; 2]>,
+    /// The added packages that the OS image lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_packages: Vec<String>,
     pub takes_snapshot: bool,
     pub revoked_keys: Vec<KeyId>,
     pub needed_bytes: u64,
@@ -83,6 +90,7 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
     let copies_factory = is_os_image && facts.active.location == ReleaseLocation::Factory;
     let to = manifest.target_version();
     let reuses_version = manifest.os_image.as_ref().is_some_and(|it| it.reuses_version_of(&facts.os_image.info));
+    let (image, own) = (manifest.os_image.as_ref(), &facts.os_image.info);
     let mut plan = UpgradePlan {
         from: if is_os_image { facts.os_image.version() } else { TargetVersion::Release(running) },
         to,
@@ -101,6 +109,8 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
         },
         restarts: facts.programs.iter().map(ToString::to_string).collect(),
         ended_pods: facts.ended_pods.clone(),
+        platforms: image.filter(|it| it.platform != own.platform).map(|it| [own, it].map(|it| it.platform.clone())),
+        lost_packages: image.map(|image| list_lost_packages(image, own)).unwrap_or_default(),
         takes_snapshot: is_control_plane,
         revoked_keys: manifest.revoked_keys.clone(),
         needed_bytes: release.length
@@ -159,6 +169,8 @@ impl UpgradePlan {
                 format!("all health checks must pass within {timeout} s{extension}, and keep passing for {hold} s"),
             ),
         ];
+        lines.extend(self.platforms.iter().map(|[from, to]| ("platform", format!("{from} to {to}"))));
+        lines.extend((!self.lost_packages.is_empty()).then(|| ("removes", self.lost_packages.join(", "))));
         let etcd = "a snapshot comes first; this machine's API server is away until it has started again";
         lines.extend(self.takes_snapshot.then(|| ("etcd", etcd.to_owned())));
         lines.extend(self.newer_factory_release.map(|version| ("next", offer_factory_release(version))));
@@ -193,7 +205,7 @@ mod tests {
             os_image: RunningOsImage {
                 info: OsImageInfo { version: 1, ..OsImageInfo::default() },
                 has_boot_loader: true,
-                needs_same_signer: false,
+                ..RunningOsImage::default()
             },
             cluster_upgrade: None,
             newer_cluster_state: None,
@@ -224,9 +236,10 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_refuses_and_force_waives_only_five() {
+    fn each_rule_refuses_and_force_waives_only_eight() {
         use SlotEvent::{Request, RollBack, Start};
-        let cases: [(&str, bool, Change); 23] = [
+        let cases: [(&str, bool, Change); 27] = [
+            ("architecture", false, |release, _| release.manifest = sample::move_to_arm64(sample::manifest())),
             ("expiry", false, |_, facts| facts.staging.now = facts.staging.now.plus_days(366)),
             ("os-level", false, |_, facts| facts.staging.os_level = 3),
             ("upgradable-from", false, |release, _| release.manifest.upgradable_from = release.manifest.version),
@@ -247,7 +260,20 @@ mod tests {
                 make_os_image(release).root_hash = Some("bb".into());
             }),
             ("debug-image", true, |release, _| make_os_image(release).shell = true),
-            ("os-platform", false, |release, _| make_os_image(release).platform = "metal".into()),
+            ("os-platform", false, |release, facts| {
+                (make_os_image(release).platform, facts.os_image.info.platform) = ("metal".into(), "vm".into());
+            }),
+            ("os-variant", true, |release, facts| {
+                (make_os_image(release).platform, facts.os_image.info.platform) = ("vm".into(), "vm-zfs".into());
+            }),
+            ("os-packages", true, |release, facts| {
+                make_os_image(release).packages = Some(vec!["mdadm".into()]);
+                facts.os_image.info.packages = Some(vec!["lvm2".into(), "mdadm".into()]);
+            }),
+            ("boot-counting", true, |release, facts| {
+                make_os_image(release);
+                facts.os_image.has_u_boot = true;
+            }),
             ("os-signer", false, |release, facts| {
                 make_os_image(release);
                 (facts.os_image.info.signer, facts.os_image.needs_same_signer) = (Some("aa".into()), true);
@@ -276,6 +302,32 @@ mod tests {
             text += &format!("{rule}: {}\n", refusal.reason.replace(&sample::keys().ids()[0].to_string(), "KEY"));
         }
         insta::assert_snapshot!(text);
+    }
+
+    #[test]
+    fn machine_without_a_variant_adopts_one_and_the_plan_names_what_it_loses() {
+        let adopt: Change = |release, facts| {
+            (make_os_image(release).platform, facts.os_image.info.platform) = ("vm-zfs".into(), "vm".into());
+        };
+        let plan = plan_after(adopt, false);
+        assert!(plan.refusals.is_empty() && plan.render().contains("platform  vm to vm-zfs\n"), "{plan:?}");
+        let lose: Change = |release, facts| {
+            (make_os_image(release).packages, facts.os_image.info.packages) = (Some(vec![]), Some(vec!["lvm2".into()]));
+        };
+        assert!(plan_after(lose, true).render().contains("removes   lvm2\n"));
+    }
+
+    #[test]
+    fn control_plane_judges_the_file_of_another_architecture_by_the_same_level() {
+        let judge: Change = |release, facts| {
+            release.manifest = sample::move_to_arm64(sample::manifest());
+            assert_eq!(rules::check_file(release, facts), []);
+            make_os_image(release).level = 1001;
+            assert_eq!(rules::check_file(release, facts), []);
+            facts.staging.os_level = 3;
+            assert_eq!(rules::check_file(release, facts)[0].rule, "os-level");
+        };
+        assert_eq!(plan_after(judge, true).refusals[0].rule, "architecture");
     }
 
     #[test]

@@ -4,12 +4,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::architecture::Architecture;
 use crate::cluster_records::objects::format_time;
-use crate::release::compatibility::{IncompatibleReleaseError, find_staging_errors};
+use crate::release::compatibility::{IncompatibleReleaseError, StagingContext, find_staging_errors};
 use crate::release::manifest::OsImageInfo;
+use crate::release::target::PlatformName;
 use crate::release::{ReleaseManifest, VerifiedRelease};
 use crate::upgrade::UpgradeOptions;
 use crate::upgrade::os_image::RunningOsImage;
+use crate::upgrade::packages::list_lost_packages;
 use crate::upgrade::plan::UpgradeFacts;
 
 /// The fix if a control plane may not stop. Without a quorum, the refusal itself can name no machine.
@@ -35,6 +38,10 @@ pub(crate) fn refuse(rule: &str, reason: impl ToString) -> Refusal {
 
 /// Checks the rules that nobody can waive.
 pub(super) fn check_release(release: &VerifiedRelease, options: &UpgradeOptions, facts: &UpgradeFacts) -> Vec<Refusal> {
+    let (file, machine) = (release.manifest.architecture, Architecture::from_os_level(facts.staging.os_level));
+    if file != machine {
+        return vec![refuse("architecture", IncompatibleReleaseError::Architecture { file, machine })];
+    }
     let (mut refusals, manifest) = (check_file(release, facts), &release.manifest);
     let (running, new) = (facts.staging.running, manifest.version);
     let changes_minor = (new.major, new.minor) != (running.major, running.minor);
@@ -62,10 +69,11 @@ pub(super) fn check_release(release: &VerifiedRelease, options: &UpgradeOptions,
 
 pub(crate) const UNFINISHED_MINOR_FIX: &str = "kubeboot upgrade finish, or kubeboot rollback --cluster";
 
-/// Checks the rules for which one control plane can speak for its whole cluster.
+/// Checks the rules for which one control plane can speak for its whole cluster, also for another architecture.
 pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
     let (manifest, revoked) = (&release.manifest, &facts.slots.revoked_keys);
-    let mut errors = find_staging_errors(manifest, &facts.staging);
+    let os_level = manifest.architecture.translate_os_level(facts.staging.os_level);
+    let mut errors = find_staging_errors(manifest, &StagingContext { os_level, ..facts.staging });
     errors.extend(revoked.get(&release.key).copied().map(IncompatibleReleaseError::RevokedKey));
     let mut refusals: Vec<_> = errors.iter().filter_map(|error| name_rule(manifest, error)).collect();
     if manifest.revoked_keys.contains(&release.key) {
@@ -79,7 +87,8 @@ pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusa
             let is_trusted = (image.keys.contains(key) || is_added)
                 && !revoked.contains(key)
                 && !manifest.revoked_keys.contains(key);
-            let fits = (running.os.min..=running.os.max).contains(&image.level);
+            let level = running.architecture.translate_os_level(image.level);
+            let fits = (running.os.min..=running.os.max).contains(&level);
             let problem = if fits { format!("its key {key}") } else { format!("the OS level {}", image.level) };
             let reason = format!(
                 "the image would not run {} because of {problem}. Fix: upgrade the release first",
@@ -96,6 +105,7 @@ pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusa
 pub(crate) fn name_rule(manifest: &ReleaseManifest, error: &IncompatibleReleaseError) -> Option<Refusal> {
     let rule = match error {
         IncompatibleReleaseError::Expired { .. } => "expiry",
+        IncompatibleReleaseError::Architecture { .. } => "architecture",
         IncompatibleReleaseError::OsLevel { .. } => "os-level",
         IncompatibleReleaseError::RevokedKey(_) => "revoked-key",
         _ if manifest.os_image.is_some() => return None,
@@ -128,11 +138,11 @@ fn check_etcd_version(manifest: &ReleaseManifest, facts: &UpgradeFacts) -> Optio
 
 pub(crate) fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage) -> Option<Refusal> {
     let OsImageInfo { version, platform, .. } = &running.info;
+    let (own, offered) = (PlatformName::parse(platform), PlatformName::parse(&image.platform));
     if !running.has_boot_loader {
         Some(refuse("boot-loader", "no firmware has started the machine. Fix: boot its disk by UEFI"))
-    } else if image.platform != *platform {
-        let reason =
-            format!("the image is for {}. Fix: use one that was built with --platform {platform}", image.platform);
+    } else if (offered.kind, offered.architecture) != (own.kind, own.architecture) {
+        let reason = format!("the image is for {offered}. Fix: use one that was built with {}", own.format_options());
         Some(refuse("os-platform", reason))
     } else if running.needs_same_signer && running.info.signer.is_some() && image.signer != running.info.signer {
         let reason = "the machine has Secure Boot or an encrypted /var, and the image lacks the signature for it. Fix: \
@@ -145,6 +155,24 @@ pub(crate) fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage)
         let reason = format!("the machine has os-{version}. Fix: use a higher --os-version, or kubeboot rollback");
         (image.version < *version).then(|| refuse("os-version", reason))
     }
+}
+
+/// Lists the waivable rules by which the image would take something from the machine, or could not be undone.
+pub(crate) fn check_os_image_risks(image: &OsImageInfo, running: &RunningOsImage) -> impl Iterator<Item = Refusal> {
+    let offered = PlatformName::parse(&image.platform).variant;
+    let variant = PlatformName::parse(&running.info.platform).variant.filter(|own| Some(*own) != offered).map(|own| {
+        ("os-variant", format!("the image lacks the variant {own}"), format!("build it with --variant {own}"))
+    });
+    let lost = list_lost_packages(image, &running.info);
+    let packages = (!lost.is_empty()).then(|| {
+        ("os-packages", format!("the machine would lose {}", lost.join(", ")), "add each with --package".to_owned())
+    });
+    let counting = running.has_u_boot.then(|| {
+        let problem = "U-Boot may not count boots, so a kernel that fails would start for ever";
+        ("boot-counting", problem.to_owned(), "use firmware of EDK II".to_owned())
+    });
+    let broken = [variant, packages, counting].into_iter().flatten();
+    broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force")))
 }
 
 /// Refuses to give a machine a login by accident.
@@ -170,5 +198,6 @@ pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFac
     });
     let broken = [verdict, downgrade, etcd, cluster.or(newer)].into_iter().flatten();
     let refusals = broken.map(|(rule, problem, fix)| refuse(rule, format!("{problem}. Fix: {fix}, or add --force")));
-    refusals.chain(check_debug_image(&release.manifest, &facts.os_image)).collect()
+    let risks = release.manifest.os_image.iter().flat_map(|image| check_os_image_risks(image, &facts.os_image));
+    refusals.chain(check_debug_image(&release.manifest, &facts.os_image)).chain(risks).collect()
 }

@@ -2,7 +2,6 @@
 
 use model::codec::DecodeError;
 use model::exit::{CommandError, Exit};
-use model::upgrade::source::ReleaseSource;
 
 use crate::admin::frame::{Frame, max_length};
 use crate::admin::inspection::Inspection;
@@ -80,9 +79,9 @@ impl ClientExchange {
         let frame = Frame::Request(request.to_json()).encode()?;
         let upload_budget = match request {
             // The node reads the end of the file first, and some of it again.
-            AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
-                source: ReleaseSource::Upload { length }, ..
-            }) => length.saturating_mul(2),
+            AdminRequest::Maintenance(upgrade @ MaintenanceRequest::Upgrade { .. }) => {
+                upgrade.sum_uploaded_files().saturating_mul(2)
+            }
             AdminRequest::Maintenance(MaintenanceRequest::Settings { action }) => action.upload_length(),
             AdminRequest::Maintenance(MaintenanceRequest::AddonApply { length, .. }) => *length,
             _ => 0,
@@ -173,6 +172,13 @@ pub fn explain_older_node(request: &AdminRequest, error: CommandError) -> Comman
                 "addon apply --dry-run",
                 "apply without --purge, which names what a purge would delete",
             );
+        }
+        AdminRequest::Maintenance(MaintenanceRequest::Upgrade { further_sources, adopted_variant, .. })
+            if !further_sources.is_empty() || adopted_variant.is_some() =>
+        {
+            let reason = "the control plane's release takes one file, and no --adopt-variant (kubeboot 0.1.0 or older)";
+            let fix = "first upgrade the cluster with the release for amd64 alone, which passes other nodes over.";
+            return CommandError::new(Exit::BadInput, request.failure_summary(), reason, fix);
         }
         AdminRequest::Inspect(Inspection::Machine { .. }) => {
             return report_too_old(

@@ -2,11 +2,13 @@
 
 use model::certificates::UnixSeconds;
 use model::cluster_upgrade::commands::UpgradeCommand;
+use model::cluster_upgrade::files::MAX_FILES;
 use model::cluster_upgrade::plan::ClusterPlan;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::exit::{CommandError, Exit};
 use model::facts::find_rfc1123_problem;
 use model::kubernetes::addons::inventory::is_set_name;
+use model::release::target::parse_variant;
 use model::revision::MAX_TEXT_LENGTH;
 use model::settings::manifests;
 use model::upgrade::UpgradeOptions;
@@ -44,6 +46,12 @@ pub enum MaintenanceRequest {
         /// Whether the control plane stores the file and starts the upgrade of all nodes instead.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         cluster: bool,
+        /// For a cluster: the files of other architectures and platforms. Each upload begins where the last has ended.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        further_sources: Vec<ReleaseSource>,
+        /// For a cluster: the variant whose OS images the nodes without one get.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        adopted_variant: Option<String>,
     },
     /// Answer: [`model::cluster_upgrade::view::ClusterUpgradeView`].
     UpgradeStatus {},
@@ -246,6 +254,20 @@ pub enum UpgradeMessage {
 }
 
 impl MaintenanceRequest {
+    /// Lists where the files of an upgrade come from.
+    pub fn list_sources(&self) -> Vec<&ReleaseSource> {
+        let Self::Upgrade { source, further_sources, .. } = self else { return Vec::new() };
+        std::iter::once(source).chain(further_sources).collect()
+    }
+
+    /// Returns how many bytes of an upgrade's files are on the admin's computer.
+    pub(super) fn sum_uploaded_files(&self) -> u64 {
+        self.list_sources().into_iter().fold(0, |sum, source| match source {
+            ReleaseSource::Upload { length } => sum.saturating_add(*length),
+            _ => sum,
+        })
+    }
+
     pub fn is_allowed_on_workers(&self) -> bool {
         match self {
             Self::Upgrade { cluster, .. } => !cluster,
@@ -312,14 +334,16 @@ impl MaintenanceRequest {
     pub fn command_line(&self) -> String {
         let flag = |name: &'static str, is_set: bool| if is_set { name } else { "" };
         match self {
-            Self::Upgrade { source, options, plan_only, cluster, .. } => {
+            Self::Upgrade { options, plan_only, cluster, adopted_variant, .. } => {
+                let sources: String = self.list_sources().iter().map(|source| format!(" {source:?}")).collect();
+                let variant = adopted_variant.as_ref().map(|name| format!(" --adopt-variant {}", name.escape_debug()));
                 let flags = [
                     flag(" --cluster", *cluster),
                     flag(" --plan", *plan_only),
                     flag(" --reboot", options.reboot),
                     flag(" --force", options.force),
                 ];
-                format!("upgrade {source:?}{}", flags.concat())
+                format!("upgrade{sources}{}{}", flags.concat(), variant.unwrap_or_default())
             }
             Self::Rollback { reboot, force } => {
                 format!("rollback{}{}", flag(" --reboot", *reboot), flag(" --force", *force))
@@ -449,6 +473,22 @@ impl MaintenanceRequest {
                     .to_owned(),
                 "give another with --name.",
             )),
+            Self::Upgrade { cluster: false, further_sources, adopted_variant, .. }
+                if !further_sources.is_empty() || adopted_variant.is_some() =>
+            {
+                Err(("one machine takes one file, with the variant that it has".to_owned(), "add --cluster."))
+            }
+            // A node asks for the parts of an upload by offsets of 32 bits.
+            Self::Upgrade { further_sources, .. }
+                if further_sources.len() >= MAX_FILES
+                    || (!further_sources.is_empty() && self.sum_uploaded_files() > u32::MAX.into()) =>
+            {
+                let reason = format!("expected at most {MAX_FILES} files, and less than 4 GiB from this computer");
+                Err((reason, "give fewer, or give their URLs."))
+            }
+            Self::Upgrade { adopted_variant: Some(name), .. } if parse_variant(name).is_err() => {
+                Err(("this is not the name of a variant".to_owned(), "give the name that --variant had in the build."))
+            }
             Self::Upgrade { options: UpgradeOptions { lease: Some(_), .. }, .. } => {
                 Err(("only the cluster grants an upgrade lease".to_owned(), "add --cluster."))
             }
@@ -507,7 +547,30 @@ mod tests {
             plan_only: false,
             now: 0,
             cluster: false,
+            further_sources: Vec::new(),
+            adopted_variant: None,
         })
+    }
+
+    #[test]
+    fn only_a_cluster_takes_several_files_and_only_within_the_limits() {
+        let check = |is_cluster, lengths: &[u64], variant: Option<&str>| {
+            let mut request = build_upgrade(1, 60);
+            if let AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
+                cluster,
+                further_sources,
+                adopted_variant,
+                ..
+            }) = &mut request
+            {
+                further_sources.extend(lengths.iter().map(|&length| ReleaseSource::Upload { length }));
+                (*cluster, *adopted_variant) = (is_cluster, variant.map(str::to_owned));
+            }
+            request.validate().is_ok()
+        };
+        assert!(check(true, &[1 << 30; 3], Some("zfs")) && check(true, &[1; 15], None));
+        assert!(!check(false, &[1], None) && !check(false, &[], Some("zfs")) && !check(true, &[], Some("a-b")));
+        assert!(!check(true, &[1 << 30; 4], None) && !check(true, &[u64::MAX], None) && !check(true, &[1; 16], None));
     }
 
     #[test]

@@ -69,8 +69,9 @@ fn dispatch_request(
         MaintenanceRequest::ReleaseList {} => Ok(write_json(sink, &read_release_status(root)?)?),
         MaintenanceRequest::EtcdList {} => Ok(write_json(sink, &snapshots::list_snapshots(root))?),
         _ if maintenance::is_shutting_down(root) => Err(refuse("the machine is stopping", "wait until it is back.")),
-        &MaintenanceRequest::Upgrade { ref source, options, plan_only, now: admin_time, cluster } => {
-            let request = upgrade::UpgradeRequest { source, options, plan_only, admin_time, cluster };
+        &MaintenanceRequest::Upgrade { ref adopted_variant, options, plan_only, now: admin_time, cluster, .. } => {
+            let (sources, adopted_variant) = (request.list_sources(), adopted_variant.as_deref());
+            let request = upgrade::UpgradeRequest { sources, adopted_variant, options, plan_only, admin_time, cluster };
             upgrade::stage_release(root, &this_node, caller, &request, sink)
         }
         MaintenanceRequest::Rollback { reboot, force } => {

@@ -8,6 +8,7 @@ use model::certificates::UnixSeconds;
 use model::cluster_upgrade::Rollout;
 use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
 use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::plan::RolloutInputs;
 use model::cluster_upgrade::report::ClusterNode;
 use model::cluster_upgrade::view::ClusterUpgradeView;
 use model::exit::Exit;
@@ -37,7 +38,7 @@ use crate::release::{releases, slot_table};
 use crate::sys::clock;
 use crate::sys::error::HostError;
 use crate::sys::root::SystemRoot;
-use crate::upgrade::cluster::rollout::RolloutRequest;
+use crate::upgrade::cluster::rollout::{RolloutRequest, open_sources};
 use crate::upgrade::cluster::store;
 use crate::upgrade::ended_pods::list_ended_pods;
 use crate::upgrade::requests;
@@ -45,16 +46,19 @@ use crate::upgrade::requests::{OpenSource, Rollback};
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 
 pub(super) struct UpgradeRequest<'a> {
-    pub(super) source: &'a ReleaseSource,
+    pub(super) sources: Vec<&'a ReleaseSource>,
+    pub(super) adopted_variant: Option<&'a str>,
     pub(super) options: UpgradeOptions,
     pub(super) plan_only: bool,
     pub(super) admin_time: UnixSeconds,
     pub(super) cluster: bool,
 }
 
-/// The file of the admin's client. It shares the connection with the progress messages.
+/// A file of the admin's client. It shares the connection with the progress messages.
 struct Upload<'a, 'sink> {
     sink: &'a RefCell<&'sink mut dyn AnswerSink>,
+    /// The client's files follow each other.
+    start: u64,
     length: u64,
 }
 
@@ -64,7 +68,7 @@ impl RangeReader for Upload<'_, '_> {
     }
 
     fn read_range(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.sink.borrow_mut().read_upload(offset, buffer)
+        self.sink.borrow_mut().read_upload(self.start + offset, buffer)
     }
 }
 
@@ -76,35 +80,46 @@ pub(super) fn stage_release(
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let (keys, sink) = (releases::load_release_keys(root)?, RefCell::new(sink));
-    let mut source = match request.source {
-        ReleaseSource::Upload { length } => {
-            OpenSource { reader: Box::new(Upload { sink: &sink, length: *length }), digest: None }
+    let (mut sources, mut start) = (Vec::new(), 0_u64);
+    for source in request.sources.iter().copied() {
+        match source {
+            &ReleaseSource::Upload { length } => {
+                sources.push(OpenSource { reader: Box::new(Upload { sink: &sink, start, length }), digest: None });
+                start = start.saturating_add(length);
+            }
+            _ if request.cluster => sources.extend(open_sources(root, this_node, source, request.adopted_variant)?),
+            _ => sources.extend(OpenSource::open(root, this_node, source, None)?),
         }
-        source => OpenSource::open(root, this_node, source)?,
-    };
-    let mut incoming = source.verify(&keys).map_err(explain_read_error)?;
-    let release = incoming.release.clone();
+    }
+    let verified: Result<Vec<_>, _> = sources.iter_mut().map(|source| source.verify(&keys)).collect();
+    let mut incoming = verified.map_err(explain_read_error)?;
+    let inputs = RolloutInputs::from_releases(incoming.iter().map(|it| it.release.clone()), request.options)
+        .ok_or_else(|| HostError::unexpected("the request names no file"))?;
     let _lock = (!request.plan_only).then(|| staging::lock_maintenance(root)).transpose()?;
     let number = if request.cluster {
-        let prepare = || RolloutRequest::prepare(root, this_node, &release, request.options, request.admin_time);
+        let inputs = RolloutInputs { adopted_variant: request.adopted_variant.map(str::to_owned), ..inputs };
+        let prepare = || RolloutRequest::prepare(root, this_node, inputs, request.admin_time);
         let (rollout, plan) = run_with_keepalives(*sink.borrow_mut(), prepare)?;
         send_message(&sink, UpgradeMessage::ClusterPlan(plan.clone()))?;
         ensure_allowed(&plan.refusals)?;
         if request.plan_only {
             return Ok(Exit::Success.code());
         }
-        store_file(root, &mut incoming, &keys, &sink)?;
+        for file in &mut incoming {
+            store_file(root, file, &keys, &sink)?;
+        }
         let start = || rollout.start(root, Some(&caller.name));
         run_with_keepalives(*sink.borrow_mut(), start)?.map_err(|refusals| explain_refusals(&refusals))?
     } else {
         let facts = run_with_keepalives(*sink.borrow_mut(), || gather_facts(root, this_node, request.admin_time))?;
+        let release = inputs.release;
         let plan = plan_upgrade(&release, request.options, &facts);
         send_message(&sink, UpgradeMessage::Plan(plan.clone()))?;
         ensure_allowed(&plan.refusals)?;
         if request.plan_only || plan.is_up_to_date {
             return Ok(Exit::Success.code());
         }
-        let fetched = store_file(root, &mut incoming, &keys, &sink)?;
+        let fetched = store_file(root, &mut incoming[0], &keys, &sink)?;
         let start = || requests::request_upgrade(root, &release, &plan, &caller.name, fetched);
         run_with_keepalives(*sink.borrow_mut(), start)?.history.last().map_or(0, |entry| entry.number)
     };

@@ -12,6 +12,7 @@ use model::cluster_upgrade::plan::ClusterPlan;
 use model::console_text::LastMessage;
 use model::exit::{CommandError, Exit};
 use model::newer_data::{ReadError, parse_json};
+use model::release::target::parse_variant;
 use model::slots::{HistoryEntry, SlotState};
 use model::upgrade::UpgradeOptions;
 use model::upgrade::plan::UpgradePlan;
@@ -56,6 +57,12 @@ pub struct Args {
     /// A file on this computer, an http(s) or oci URL, a version in the cluster's channel, or volume:LABEL/PATH
     #[arg(value_name = "FILE|URL|VERSION", required = true)]
     source: Option<String>,
+    /// With --cluster: the same version for other architectures, platforms and variants
+    #[arg(value_name = "FILE|URL")]
+    further_sources: Vec<String>,
+    /// Give the OS images of this variant to the nodes that have none
+    #[arg(long, value_name = "NAME", value_parser = parse_variant, requires = "cluster")]
+    adopt_variant: Option<String>,
     /// Upgrade every node: control planes one at a time, then workers. The subcommands always mean the cluster
     #[arg(long, global = true)]
     cluster: bool,
@@ -112,7 +119,13 @@ impl Args {
 
 pub fn run(args: &Args, target: &Target) -> Exit {
     let result = match &args.command {
-        Some(_) if args.source.is_some() || args.plan || args.wait || args.to_options() != UpgradeOptions::DEFAULT => {
+        Some(_)
+            if args.source.is_some()
+                || args.adopt_variant.is_some()
+                || args.plan
+                || args.wait
+                || args.to_options() != UpgradeOptions::DEFAULT =>
+        {
             let reason = "the arguments before the subcommand are for starting an upgrade";
             Err(reject_input("Nothing was done", reason, "leave them out; --wait goes after the subcommand."))
         }
@@ -175,8 +188,16 @@ struct UpgradeAnswer {
 
 fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Result<Exit, CommandError> {
     let (source, file) = open_source(args.source.as_deref().unwrap_or_default())?;
+    let (mut further_sources, mut files) = (Vec::new(), Vec::from_iter(file));
+    for text in &args.further_sources {
+        let (source, file) = open_source(text)?;
+        further_sources.push(source);
+        files.extend(file);
+    }
     let request = AdminRequest::Maintenance(MaintenanceRequest::Upgrade {
         source,
+        further_sources,
+        adopted_variant: args.adopt_variant.clone(),
         options: args.to_options(),
         plan_only: args.plan,
         now: clock::unix_seconds(),
@@ -203,12 +224,13 @@ fn send_release(args: &Args, target: &Target, answer: &mut UpgradeAnswer) -> Res
         }
         Ok(())
     });
-    target.connect(RequestScope::Machine)?.stream(&request, &mut UploadingSink { lines, file })
+    target.connect(RequestScope::Machine)?.stream(&request, &mut UploadingSink { lines, files })
 }
 
-type OfferedFile = Option<Box<dyn RangeReader>>;
+/// A file, and the length that the node is told.
+type OfferedFile = (Box<dyn RangeReader>, u64);
 
-fn open_source(text: &str) -> Result<(ReleaseSource, OfferedFile), CommandError> {
+fn open_source(text: &str) -> Result<(ReleaseSource, Option<OfferedFile>), CommandError> {
     let reject = |reason: String| {
         reject_input(
             SUMMARY,
@@ -228,15 +250,15 @@ fn open_source(text: &str) -> Result<(ReleaseSource, OfferedFile), CommandError>
         None => {
             let opened = open_regular_file(Path::new(text)).and_then(|mut file| Ok((file.length()?, file)));
             let (length, file) = opened.map_err(|error| reject(format!("{text}: {error}")))?;
-            Ok((ReleaseSource::Upload { length }, Some(Box::new(file))))
+            Ok((ReleaseSource::Upload { length }, Some((Box::new(file), length))))
         }
     }
 }
 
-/// Receives the answer, and supplies the parts of the file that the node asks for.
+/// Receives the answer, and supplies the parts of the files that the node asks for.
 struct UploadingSink<S> {
     lines: S,
-    file: OfferedFile,
+    files: Vec<OfferedFile>,
 }
 
 impl<S: AnswerSink> AnswerSink for UploadingSink<S> {
@@ -244,8 +266,14 @@ impl<S: AnswerSink> AnswerSink for UploadingSink<S> {
         self.lines.write_part(bytes)
     }
 
-    fn read_upload(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.file.as_mut().ok_or(io::ErrorKind::NotFound)?.read_range(offset, buffer)
+    fn read_upload(&mut self, mut offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        for (file, length) in &mut self.files {
+            if offset < *length {
+                return file.read_range(offset, buffer);
+            }
+            offset -= *length;
+        }
+        Err(io::ErrorKind::NotFound.into())
     }
 }
 
@@ -294,4 +322,20 @@ pub(super) fn follow_history<T>(
         CommandError::new(Exit::Timeout, "The machine has not finished", timeout, fix)
             .with_state("It continues by itself.")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::upgrade::*;
+
+    #[test]
+    fn each_uploaded_file_begins_where_the_last_has_ended() {
+        let offer = |text: &str| -> OfferedFile { (Box::new(text.as_bytes().to_vec()), text.len() as u64) };
+        let mut sink = UploadingSink { lines: LineSink::new(|_| Ok(())), files: ["abc", "", "de"].map(offer).into() };
+        let read = |offset| {
+            let mut buffer = [0; 2];
+            sink.read_upload(offset, &mut buffer).ok().map(|()| buffer)
+        };
+        assert_eq!([1, 2, 3, 5].map(read), [Some(*b"bc"), None, Some(*b"de"), None]);
+    }
 }

@@ -62,6 +62,7 @@ fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Ad
         host_name: read_text(root, "/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()).into(),
         machine_id: read_text(root, "/etc/machine-id").map(|id| MachineId::new(&id)).into(),
         dmi: read_dmi(root),
+        has_u_boot: crate::machine::has_u_boot(root),
         container: detect_container(root),
         network: network::gather_network(root, ipv4).into(),
         name_servers: list_name_servers(root),

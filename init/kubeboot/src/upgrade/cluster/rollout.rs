@@ -1,5 +1,6 @@
 //! Plans and starts the upgrade of a cluster, for an admin or unattended. This is where a release enters the cluster.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use crate::api_client::ApiClient;
@@ -19,21 +20,22 @@ use model::certificates::UnixSeconds;
 use model::cluster_upgrade::UpgradeState;
 use model::cluster_upgrade::config::UpgradeConfig;
 use model::cluster_upgrade::object::UpgradeObject;
-use model::cluster_upgrade::plan::{ClusterPlan, build_rollout, plan_rollout};
+use model::cluster_upgrade::plan::{ClusterPlan, RolloutInputs, build_rollout, plan_rollout};
 use model::console_text::limit_text;
 use model::node_removal::select_pods_to_evict;
-use model::release::VerifiedRelease;
+use model::preflight::format_size;
+use model::release::target::PlatformName;
+use model::upgrade::rules;
 use model::upgrade::rules::Refusal;
-use model::upgrade::{UpgradeOptions, rules};
+use model::upgrade::source::ReleaseSource;
 
 /// The plan names the pods of this many nodes, and this many objects of each removed resource.
 const MAX_NAMED: usize = 20;
 
-/// A genuine file that somebody wants on all nodes.
+/// Genuine files that somebody wants on all nodes.
 pub struct RolloutRequest {
     api: ApiClient,
-    release: VerifiedRelease,
-    options: UpgradeOptions,
+    inputs: RolloutInputs,
 }
 
 impl RolloutRequest {
@@ -41,18 +43,23 @@ impl RolloutRequest {
     pub fn prepare(
         root: &SystemRoot,
         this_node: &ThisNode,
-        release: &VerifiedRelease,
-        options: UpgradeOptions,
+        inputs: RolloutInputs,
         admin_time: UnixSeconds,
     ) -> Result<(Self, ClusterPlan), HostError> {
         let api = this_node.api_client(root)?;
         let (object, nodes) = (store::read_object(&api)?, store::list_nodes(&api, "")?);
         let mut dropped = Vec::new();
-        for version in &release.manifest.removed_apis {
+        for version in BTreeSet::from_iter(inputs.list_releases().flat_map(|it| &it.manifest.removed_apis)) {
             dropped.extend(list_objects(&api, version)?);
         }
-        let mut plan = plan_rollout(&build_rollout(release, options, &object.state, &nodes), &object, &nodes, &dropped);
-        plan.refusals.extend(rules::check_file(release, &requests::gather_facts(root, this_node, admin_time)?));
+        let mut plan = plan_rollout(&build_rollout(&inputs, &object.state, &nodes), &object, &nodes, &dropped);
+        let facts = requests::gather_facts(root, this_node, admin_time)?;
+        for refusal in inputs.list_releases().flat_map(|release| rules::check_file(release, &facts)) {
+            if !plan.refusals.contains(&refusal) {
+                plan.refusals.push(refusal);
+            }
+        }
+        plan.refusals.extend(check_space(root, &inputs, facts.disk.spare()));
         for step in plan.steps.iter_mut().filter(|step| step.drains).take(MAX_NAMED) {
             let pods = select_pods_to_evict(&api.list(&format_node_pods_path(None, &step.node))?);
             step.moving_pods = Some(pods.iter().map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect());
@@ -62,14 +69,14 @@ impl RolloutRequest {
         for (node, pod) in ended {
             live.iter_mut().filter(|step| step.node == node).take(1).for_each(|step| step.ended_pods.push(pod.clone()));
         }
-        Ok((RolloutRequest { api, release: release.clone(), options }, plan))
+        Ok((RolloutRequest { api, inputs }, plan))
     }
 
-    /// Starts the rollout once the file is on this machine, and returns its number. The rules are applied again,
+    /// Starts the rollout once the files are on this machine, and returns its number. The rules are applied again,
     /// because another upgrade may have begun during the transfer. Needs [`staging::lock_maintenance`].
     pub fn start(&self, root: &SystemRoot, admin: Option<&str>) -> Result<Result<u64, Vec<Refusal>>, HostError> {
         let started = store::update_object(&self.api, |object, nodes| {
-            let rollout = build_rollout(&self.release, self.options, &object.state, nodes);
+            let rollout = build_rollout(&self.inputs, &object.state, nodes);
             let refusals = plan_rollout(&rollout, object, nodes, &[]).refusals;
             if !refusals.is_empty() {
                 return Err(refusals);
@@ -78,10 +85,41 @@ impl RolloutRequest {
             Ok(object.state.last_event_number())
         })?;
         if started.is_ok() {
-            staging::remove_unused_files(root, Some(self.release.digest))?;
+            staging::remove_unused_files(root, &Vec::from_iter(self.inputs.list_releases().map(|it| it.digest)))?;
         }
         Ok(started)
     }
+}
+
+/// This control plane keeps every file, also those that it can't run.
+fn check_space(root: &SystemRoot, inputs: &RolloutInputs, spare: u64) -> Option<Refusal> {
+    let stored = releases::list_stored_files(root);
+    let needed: u64 = inputs.list_releases().filter(|it| !stored.contains(&it.digest)).map(|it| it.length).sum();
+    let reason = format!(
+        "this control plane can't spare {} for the files. Fix: enlarge its disk, or name another with --node",
+        format_size(needed)
+    );
+    (needed > spare && !inputs.further_releases.is_empty()).then(|| Refusal { rule: "disk-space".to_owned(), reason })
+}
+
+/// Opens the files of a source. Those of a version are the ones that the cluster's nodes need.
+pub fn open_sources<'a>(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    source: &ReleaseSource,
+    adopted_variant: Option<&str>,
+) -> Result<Vec<OpenSource<'a>>, HostError> {
+    let mut platforms = vec![releases::read_running_os_image(root)?.info.platform];
+    if matches!(source, ReleaseSource::Version(_)) {
+        let reports = store::list_nodes(&this_node.api_client(root)?, "")?.into_iter().filter_map(|node| node.report);
+        platforms.extend(BTreeSet::from_iter(reports.map(|report| report.os_image.info.platform)));
+    }
+    let adopt = |name: &String| {
+        let own = PlatformName::parse(name);
+        PlatformName { variant: own.variant.or(adopted_variant), ..own }.to_string()
+    };
+    let platforms: Vec<_> = platforms.iter().map(adopt).collect();
+    OpenSource::open(root, this_node, source, Some(&platforms))
 }
 
 /// Names the objects of an API, which is given as `GROUP/VERSION`.
@@ -126,13 +164,16 @@ fn start_configured_release(
     state: &UpgradeState,
 ) -> Result<(), HostError> {
     let Some(source) = config.release.as_ref().filter(|_| !config.is_paused) else { return Ok(()) };
-    let (keys, mut source) = (releases::load_release_keys(root)?, OpenSource::open(root, this_node, source)?);
-    let mut incoming = source.verify(&keys).map_err(HostError::unexpected)?;
-    let digest = incoming.release.digest;
-    if state.list_rollouts().any(|rollout| rollout.digest == digest) && !state.verdicts.contains_key(&digest) {
+    let (keys, mut sources) = (releases::load_release_keys(root)?, open_sources(root, this_node, source, None)?);
+    let verified: Result<Vec<_>, _> = sources.iter_mut().map(|source| source.verify(&keys)).collect();
+    let mut incoming = verified.map_err(HostError::unexpected)?;
+    let is_rolled_out =
+        |digest| state.list_rollouts().any(|rollout| rollout.has_file(digest)) && !state.verdicts.contains_key(&digest);
+    let inputs = RolloutInputs::from_releases(incoming.iter().map(|it| it.release.clone()), config.options);
+    let Some(inputs) = inputs.filter(|it| !it.list_releases().all(|release| is_rolled_out(release.digest))) else {
         return Ok(());
-    }
-    let (request, plan) = RolloutRequest::prepare(root, this_node, &incoming.release, config.options, 0)?;
+    };
+    let (request, plan) = RolloutRequest::prepare(root, this_node, inputs, 0)?;
     if !plan.refusals.is_empty() {
         return Err(join_refusals(&plan.refusals));
     }
@@ -147,9 +188,10 @@ fn start_configured_release(
         )));
     }
     let _lock = staging::lock_maintenance(root)?;
-    incoming
-        .copy_to_disk(root, &LocalBlocks::collect(root, &keys), &mut |_, _| Ok(()))
-        .map_err(HostError::unexpected)?;
+    for file in &mut incoming {
+        file.copy_to_disk(root, &LocalBlocks::collect(root, &keys), &mut |_, _| Ok(()))
+            .map_err(HostError::unexpected)?;
+    }
     request.start(root, None)?.map(drop).map_err(|refusals| join_refusals(&refusals))
 }
 

@@ -21,7 +21,7 @@ use crate::upgrade::cluster::rollout::join_refusals;
 use crate::upgrade::requests;
 use crate::upgrade::requests::{OpenSource, Rollback};
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
-use model::cluster_upgrade::holder::{choose_options, find_slot_to_leave};
+use model::cluster_upgrade::holder::{choose_options, find_slot_to_leave, runs_rollout};
 use model::cluster_upgrade::order::NodeStep;
 use model::cluster_upgrade::report::StepProgress;
 use model::cluster_upgrade::{Rollout, UpgradeLease};
@@ -84,17 +84,19 @@ fn install_file(
 ) -> Result<(), StepHindrance> {
     let facts = requests::gather_facts(root, this_node, 0)?;
     let options = choose_options(rollout, lease, &facts.slots);
-    if let Some(verdict) = facts.slots.verdicts.get(&rollout.digest).filter(|_| !options.force) {
+    let image = &facts.os_image.info;
+    let digest = rollout.find_file(image).ok_or_else(|| refuse_step(rollout.refuse_without_file(image)))?.digest;
+    if let Some(verdict) = facts.slots.verdicts.get(&digest).filter(|_| !options.force) {
         return Err(StepHindrance::Refused(StepProgress::Condemned(verdict.reason.clone())));
     }
     let keys = releases::load_release_keys(root)?;
     let (local, mut errors) = (LocalBlocks::collect(root, &keys), Vec::new());
     let install_from = |address: IpAddr| {
         let reader: Box<dyn RangeReader> = match address == this_node.node.address {
-            true => Box::new(File::open(locate_release_file(root, rollout.digest)).map_err(HostError::from)?),
-            false => Box::new(PeerDownload::connect(root, (address, ports::DISTRIBUTION).into(), rollout.digest)?),
+            true => Box::new(File::open(locate_release_file(root, digest)).map_err(HostError::from)?),
+            false => Box::new(PeerDownload::connect(root, (address, ports::DISTRIBUTION).into(), digest)?),
         };
-        let mut source = OpenSource { reader, digest: Some(rollout.digest) };
+        let mut source = OpenSource { reader, digest: Some(digest) };
         let mut incoming = source.verify(&keys).map_err(HostError::unexpected)?;
         let plan = plan_upgrade(&incoming.release, options, &facts);
         if !plan.refusals.is_empty() {
@@ -142,7 +144,7 @@ fn roll_back(root: &SystemRoot, this_node: &ThisNode, rollout: &Rollout) -> Resu
     let Some(slot) = find_slot_to_leave(rollout, &status) else { return Ok(()) };
     let mut rollback = Rollback::plan(&ReleaseStore::open(root)?, &status.table, slot)
         .ok_or_else(|| refuse_step("no other committed release may run on this machine"))?;
-    let check_others = || match this_node.is_control_plane() && status.runs(rollout.version(), rollout.digest) {
+    let check_others = || match this_node.is_control_plane() && runs_rollout(rollout, &status) {
         true => etcd::check_other_control_planes(root, this_node).map_err(StepHindrance::Waiting),
         false => Ok(()),
     };

@@ -31,14 +31,14 @@ impl Cluster {
             let holders = self.advance();
             let Some(rollout) = self.object.state.rollout.clone().filter(|_| !holders.is_empty()) else { continue };
             steps.push(format!("{holders} {}", rollout.version()));
-            self.release.manifest = rollout.manifest;
+            self.release.manifest = rollout.file.manifest;
             (0..7).for_each(|index| self.answer(index, StepProgress::Done));
         }
         steps.join(", ")
     }
 
     fn find_present_digest(&self) -> Digest {
-        self.object.state.rollout.as_ref().unwrap().digest
+        self.object.state.rollout.as_ref().unwrap().file.digest
     }
 }
 

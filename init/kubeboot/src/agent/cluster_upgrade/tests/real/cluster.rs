@@ -10,6 +10,7 @@ use model::api_objects::CONTROL_PLANE_LABEL;
 use model::certificates::profile::build_node_specs;
 use model::cluster_upgrade::commands::{CommandRefusal, UpgradeCommand};
 use model::cluster_upgrade::object::UpgradeObject;
+use model::cluster_upgrade::plan::RolloutInputs;
 use model::kubernetes::kubeconfig::{KUBELET_PATH, render_with_embedded_credentials};
 use model::paths;
 use model::settings::Role;
@@ -53,6 +54,11 @@ pub struct TestNode {
 impl TestCluster {
     /// Returns when every node is Ready, runs build 1, and has said so.
     pub fn start(control_planes: usize, workers: usize) -> Self {
+        Self::start_with(control_planes, workers, |_, _| {})
+    }
+
+    /// `prepare` gets each machine and its name before it boots.
+    pub fn start_with(control_planes: usize, workers: usize, prepare: fn(&str, &TestMachine)) -> Self {
         // Each node has two connections and a runtime.
         let (_, limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, limit, limit).unwrap();
@@ -69,6 +75,7 @@ impl TestCluster {
             api.post("/api/v1/nodes", &build_node_object(&name, role)).unwrap();
             let machine = TestMachine::create().with_records(&founder, &name, role);
             write_kubeconfig(&machine, &root, &name, role);
+            prepare(&name, &machine);
             (name, TestNode::start(machine))
         };
         let nodes = map_in_parallel(control_planes.chain(workers), start_node).into_iter().collect();
@@ -77,14 +84,22 @@ impl TestCluster {
 
     /// Requests the upgrade as an admin does. Nodes can't reach each other, so each one has the file already, and finds
     /// its own address among the sources.
-    pub fn start_rollout(&mut self, mut file: Vec<u8>) {
-        let release = self.nodes.values().map(|node| node.machine.store_release(&mut file).unwrap()).last().unwrap();
+    pub fn start_rollout(&mut self, file: Vec<u8>) {
+        self.start_rollout_of(vec![file]);
+    }
+
+    pub fn start_rollout_of(&mut self, files: Vec<Vec<u8>>) {
+        let store = |mut file: Vec<u8>| {
+            Vec::from_iter(self.nodes.values().map(|node| node.machine.store_release(&mut file).unwrap())).remove(0)
+        };
+        let inputs = RolloutInputs::from_releases(files.into_iter().map(store), UpgradeOptions::DEFAULT).unwrap();
         let Participant { root, this_node, .. } = &self.nodes["cp-0"].agent;
-        let (request, plan) = RolloutRequest::prepare(root, this_node, &release, UpgradeOptions::DEFAULT, 0).unwrap();
+        let (request, plan) = RolloutRequest::prepare(root, this_node, inputs, 0).unwrap();
         assert_eq!(plan.refusals, []);
-        request.start(root, Some("ann")).unwrap().unwrap();
+        let number = request.start(root, Some("ann")).unwrap().unwrap();
+        let is_known = |node: &TestNode| node.read_object().state.rollout.is_some_and(|it| it.number == number);
         for node in self.nodes.values_mut().filter(|node| node.is_control_plane()) {
-            node.run_until("it knows the rollout", |node| node.read_object().state.rollout.is_some());
+            node.run_until("it knows the rollout", is_known);
         }
     }
 
@@ -199,7 +214,12 @@ impl TestNode {
         [SlotEvent::Start].iter().chain(verdict).for_each(|event| self.machine.record(slot, *event));
         if verdict == [SlotEvent::Commit] {
             let release = ReleaseStore::open(root).unwrap().check_release(&table, ReleaseLocation::Slot(slot)).unwrap();
-            write_active_release(root, &release.to_active_release("committed last", 1)).unwrap();
+            match &release.verified.manifest.os_image {
+                Some(image) => {
+                    self.machine.write_file(paths::OS_IMAGE_INFO, toml::to_string(image).unwrap().as_bytes())
+                }
+                None => write_active_release(root, &release.to_active_release("committed last", 1)).unwrap(),
+            }
         }
         self.run_round();
     }

@@ -4,4 +4,5 @@
 
 mod cluster;
 mod cluster_status;
+mod mixed;
 mod rollouts;

@@ -311,9 +311,9 @@ fn check_needed_file_is_kept(cluster: &mut TestCluster) {
     let node = cluster.nodes.get_mut("cp-0").unwrap();
     let [needed, unused] = [3, 4].map(|build| node.machine.store_release(&mut build_release(build)).unwrap().digest);
     let mut state = store::read_object(&cluster.api).unwrap().state;
-    state.rollout.as_mut().unwrap().digest = needed;
+    state.rollout.as_mut().unwrap().file.digest = needed;
     node.agent.keep_needed_files(&state).unwrap();
-    staging::remove_unused_files(&node.machine.root, None).unwrap();
+    staging::remove_unused_files(&node.machine.root, &[]).unwrap();
     let files = crate::release::releases::list_stored_files(&node.machine.root);
     assert!(files.contains(&needed) && !files.contains(&unused));
 }
