@@ -13,6 +13,7 @@ use access::quote_path;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::builder::TypedValueParser as _;
 use cluster::{BootedCluster, ClusterDescription};
+use model::architecture::Architecture;
 use model::console_text::ColorMode;
 use model::local_cluster::network::MAX_WORKERS;
 use model::local_cluster::{ClusterShape, PlannedCluster, VirtualHardware};
@@ -28,6 +29,7 @@ use crate::image::OsImage;
 use crate::progress::Progress;
 use crate::qemu::{Accelerator, detect_accelerator};
 use crate::release::FactoryRelease;
+use crate::toolchain::Toolchain;
 use crate::tools_tree::ToolsTree;
 
 /// Longest time for a machine to power off, by its own clock. The kubelet gives its pods 30 s of that.
@@ -167,12 +169,14 @@ pub fn boot_machines(
     options: &BootOptions,
     progress: &Progress,
 ) -> Result<()> {
+    let (kubeboot, architecture) = (release.ensure_native_kubeboot(cache)?, release.manifest.architecture);
+    let emulator = Toolchain::ensure(cache, architecture)?.find_emulator();
     let interrupts = block_signals()?;
     let folder = &create_machine_directory(cache)?;
     let accelerator = options.hardware.accel.map_or_else(|| detect_accelerator(cache, tools, &image.kernel()), Ok)?;
-    access::install_programs(folder, &release.kubeboot, &release.kubectl)
+    access::install_programs(folder, &kubeboot, &release.kubectl, emulator.as_deref())
         .with_context(|| format!("Cannot put programs into {}", folder.display()))?;
-    let cluster = BootedCluster::guard(folder, &release.kubeboot)?;
+    let cluster = BootedCluster::guard(folder, &kubeboot)?;
     let outcome = cluster.create(cache, tools, image, options, accelerator, &interrupts);
     let summary = BootSummary::new(&cluster, accelerator, progress, &outcome);
     if let Some(path) = &options.json {
@@ -192,7 +196,7 @@ pub fn boot_machines(
             description.fingerprint.as_deref(),
         );
         fs::write(&path, text).with_context(|| format!("Cannot write {}", path.display()))?;
-        print_instructions(&path, &summary, description.fingerprint.is_some());
+        print_instructions(&path, &summary, description.fingerprint.is_some(), architecture);
         cluster.wait_for_the_end(options.control_planes, &interrupts)
     });
     // After a failure too, the machines power off cleanly if they can, so that their journals are complete.
@@ -205,7 +209,7 @@ pub fn boot_machines(
     result
 }
 
-fn print_instructions(environment: &Path, summary: &BootSummary, has_fingerprint: bool) {
+fn print_instructions(environment: &Path, summary: &BootSummary, has_fingerprint: bool, architecture: Architecture) {
     println!("\nIn another root shell:\n  cd {}\n  . {}", quote_path(&find_repository_root()), quote_path(environment));
     if summary.kubeconfig.is_some() {
         println!("  kubectl get nodes");
@@ -218,7 +222,8 @@ fn print_instructions(environment: &Path, summary: &BootSummary, has_fingerprint
         println!("  kubeboot node list");
     }
     let timeout = if summary.accelerator == Accelerator::Tcg { " --timeout 900" } else { "" };
-    println!("  ./image/release --quick --build 2 --output next.release");
+    let arch = if architecture == Architecture::HOST { String::new() } else { format!(" --arch {architecture}") };
+    println!("  ./image/release{arch} --quick --build 2 --output next.release");
     println!("  kubeboot upgrade next.release --cluster --wait{timeout}");
     println!("To stop: Ctrl-C, or kill {}\n", std::process::id());
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 pub use digest::hash_file;
+use model::architecture::Architecture;
 use model::hex::encode_hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -291,6 +292,12 @@ impl CacheKeyBuilder {
             self.0.update(part);
         }
         self
+    }
+
+    /// Adds the architecture of the result. A key without one stands for amd64.
+    #[must_use]
+    pub fn architecture(self, architecture: Architecture) -> Self {
+        if architecture.is_amd64() { self } else { self.input("architecture", architecture.name()) }
     }
 
     /// Adds a file, or every file below a directory: its relative path, its contents, and whether it is executable.

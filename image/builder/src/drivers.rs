@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::command::capture_output;
+use crate::image::{ImageOptions, Platform};
 use crate::tools_tree::ToolsTree;
 
 /// A platform, the modules that lead to its disk and so belong in the initrd, and its other modules.
@@ -43,22 +44,60 @@ const METAL_DRIVERS: &[Drivers<'static>] = &[
     ("an encrypted /var", &["dm_crypt", "xts", "aesni_intel", "tpm_tis", "tpm_crb"], &[]),
 ];
 
+const ARM64_DRIVERS: &[Drivers<'static>] = &[
+    ("AWS Graviton", &["nvme"], &["ena", "8250_pci"]),
+    ("Azure on arm64", &["hv_vmbus", "hv_storvsc", "pci_hyperv"], &["hv_netvsc", "hyperv_drm", "amba_pl011"]),
+    ("Google Cloud on arm64", &["nvme"], &["gve"]),
+    ("Hetzner and Oracle on arm64", &["virtio_scsi", "virtio_gpu"], &["virtio_net", "xhci_pci", "usbhid"]),
+    ("Apple's hypervisor", &["virtio_blk", "virtio_console", "virtio_gpu"], &["virtio_input", "virtio_rng"]),
+    ("the watchdog of arm64", &[], &["sbsa_gwdt"]),
+];
+const ARM64_METAL_DRIVERS: &[Drivers<'static>] = &[("servers of arm64", &["aes_ce_blk", "xhci_plat_hcd"], &["ast"])];
+
+/// The modules and the firmware that Debian has only for amd64.
+const ONLY_AMD64: [&str; 10] = [
+    "aesni_intel",
+    "amd-ucode/",
+    "arcmsr",
+    "iTCO_wdt",
+    "intel-ucode/",
+    "sp5100_tco",
+    "tpm_tis",
+    "vmd",
+    "vmw_pvscsi",
+    "vmw_vsock_vmci_transport",
+];
+
 /// The starts of paths below `/usr/lib/firmware` that the image for bare metal must have.
 const METAL_FIRMWARE: [&str; 9] =
     ["intel-ucode/", "amd-ucode/", "bnx2/", "bnx2x/", "qed/", "rtl_nic/", "tigon/", "cxgb4/", "intel/ice/ddp/ice.pkg"];
 
 /// Checks the results in mkosi's output folder. `image/mkosi/mkosi.finalize` has written the lists there.
-pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path, is_metal: bool, requested: &[String]) -> Result<()> {
+pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path, options: &ImageOptions) -> Result<()> {
+    let (is_metal, is_arm64) = (options.platform == Platform::Metal, !options.architecture.is_amd64());
+    let is_expected =
+        |name: &str| !is_arm64 || !ONLY_AMD64.contains(&name) || options.drivers.iter().any(|it| it == name);
     let read = |name| fs::read_to_string(output.join(name)).with_context(|| format!("mkosi wrote no {name}"));
     let mut list = tools.command("sh");
     list.args(["-c", "zstdcat --force \"$0\" | cpio --list --quiet"])
         .arg(output.join("kubeboot.kernel-modules-initrd"));
     let initrd = capture_output(&mut list, "list the initrd's modules")?;
-    let requested: Vec<&str> = requested.iter().map(String::as_str).collect();
-    let wanted = [DRIVERS, if is_metal { METAL_DRIVERS } else { &[] }, &[("--driver", &requested, &[])]].concat();
-    let mut missing = list_missing_drivers(&wanted, &read("modules.builtin")?, &initrd, &read("modules.installed")?);
+    let requested: Vec<&str> = options.drivers.iter().map(String::as_str).collect();
+    let tables = [
+        (DRIVERS, true),
+        (METAL_DRIVERS, is_metal),
+        (ARM64_DRIVERS, is_arm64),
+        (ARM64_METAL_DRIVERS, is_arm64 && is_metal),
+    ];
+    let mut wanted: Vec<Drivers<'_>> =
+        tables.iter().filter(|(_, applies)| *applies).flat_map(|(it, _)| it.to_vec()).collect();
+    wanted.push(("--driver", &requested, &[]));
+    let mut missing =
+        list_missing_drivers(&wanted, is_expected, &read("modules.builtin")?, &initrd, &read("modules.installed")?);
     let firmware = read("firmware.installed")?;
-    let lacking = METAL_FIRMWARE.iter().filter(|path| is_metal && !firmware.contains(&format!("/firmware/{path}")));
+    let lacking = METAL_FIRMWARE
+        .iter()
+        .filter(|path| is_metal && is_expected(path) && !firmware.contains(&format!("/firmware/{path}")));
     missing.extend(lacking.map(|path| format!("the firmware {path}")));
     ensure!(
         missing.is_empty(),
@@ -68,8 +107,14 @@ pub(crate) fn check_drivers(tools: &ToolsTree, output: &Path, is_metal: bool, re
     Ok(())
 }
 
-/// Each argument has the path of a module on each line.
-fn list_missing_drivers(wanted: &[Drivers<'_>], built_in: &str, initrd: &str, root: &str) -> Vec<String> {
+/// Each text has the path of a module on each line.
+fn list_missing_drivers(
+    wanted: &[Drivers<'_>],
+    is_expected: impl Fn(&str) -> bool,
+    built_in: &str,
+    initrd: &str,
+    root: &str,
+) -> Vec<String> {
     let [initrd, root] = [initrd, root].map(|paths| -> BTreeSet<String> {
         let files = built_in.lines().chain(paths.lines()).filter_map(|path| path.rsplit('/').next());
         files.filter_map(|file| Some(file.split_once(".ko")?.0.replace('-', "_"))).collect()
@@ -77,7 +122,7 @@ fn list_missing_drivers(wanted: &[Drivers<'_>], built_in: &str, initrd: &str, ro
     let mut missing = Vec::new();
     for (platform, early, later) in wanted {
         for (names, present, place) in [(early, &initrd, "initrd"), (later, &root, "root file system")] {
-            let names = names.iter().filter(|name| !present.contains(&name.replace('-', "_")));
+            let names = names.iter().filter(|name| is_expected(name) && !present.contains(&name.replace('-', "_")));
             missing.extend(names.map(|name| format!("{name} in the {place}, for {platform}")));
         }
     }
@@ -93,7 +138,10 @@ mod tests {
         let names = DRIVERS.iter().flat_map(|(_, early, later)| early.iter().chain(*later));
         let all: String = names.map(|name| format!("kernel/{}.ko.xz\n", name.replace('_', "-"))).collect();
         let initrd = all.replace("xen-blkfront", "other");
-        assert_eq!(list_missing_drivers(DRIVERS, "", &initrd, &all), ["xen_blkfront in the initrd, for XCP-ng"]);
-        assert!(list_missing_drivers(DRIVERS, "kernel/xen-blkfront.ko\n", &initrd, &all).is_empty());
+        assert_eq!(
+            list_missing_drivers(DRIVERS, |_| true, "", &initrd, &all),
+            ["xen_blkfront in the initrd, for XCP-ng"]
+        );
+        assert!(list_missing_drivers(DRIVERS, |_| true, "kernel/xen-blkfront.ko\n", &initrd, &all).is_empty());
     }
 }

@@ -76,6 +76,13 @@ pub fn require_root(purpose: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns the option without which mkfs.erofs would take this computer's larger pages as its blocks, which no machine
+/// could mount. Versions before 1.7 lack the option, so a computer with pages of 4 KiB gets none.
+pub(crate) fn choose_erofs_block_option() -> Result<Option<&'static str>> {
+    let size = command::capture_output(Command::new("getconf").arg("PAGESIZE"), "read the size of a page")?;
+    Ok((size.trim() != "4096").then_some("-b4096"))
+}
+
 /// Parses the path of a file that is written after a long build, so that a mistake is reported before it.
 ///
 /// # Errors

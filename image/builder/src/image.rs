@@ -8,14 +8,16 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
+use model::architecture::Architecture;
 pub use model::disk_image::Platform;
 use model::disk_image::pe;
 use model::release::manifest::OsImageInfo;
+use model::upgrade::packages::select_added_packages;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
 use crate::kubeboot_binary::BuildProfile;
 use crate::progress::Progress;
-use crate::release::{OS_LEVELS, ReleaseInputs, prepare_factory_release};
+use crate::release::{ReleaseInputs, choose_os_levels, prepare_factory_release};
 use crate::sbom::{self, DebianPackages};
 use crate::secure_boot::SecureBootKey;
 use crate::tools_tree::ToolsTree;
@@ -24,6 +26,8 @@ use crate::{command, debian_mirrors};
 /// The Debian release of the image. `image/mkosi/mkosi.conf` names the same one.
 const DEBIAN_SUITE: &str = "trixie";
 const PACKAGES_FILE: &str = "packages.json";
+/// The names of the packages in the root file system, on one line.
+const ROOT_PACKAGES_FILE: &str = "root-packages";
 /// The lists of source packages that the scripts in `image/mkosi` write.
 const SOURCE_LISTS: [&str; 3] = ["kubeboot.sources", "initrd.sources", "nfs.sources"];
 
@@ -40,6 +44,10 @@ fn limit_download(platform: Platform) -> u64 {
 pub struct ImageOptions {
     /// The kind of machine that the image is for.
     pub platform: Platform,
+    /// That of its release.
+    pub architecture: Architecture,
+    /// A name for the image's additions. Machines that have it upgrade only to images with the same one.
+    pub variant: Option<String>,
     /// Adds a shell on the serial console and an ssh server.
     pub debug: bool,
     /// A machine upgrades only to an image with a higher version than its own.
@@ -58,6 +66,8 @@ impl Default for ImageOptions {
     fn default() -> Self {
         Self {
             platform: Platform::Vm,
+            architecture: Architecture::HOST,
+            variant: None,
             debug: false,
             version: 1,
             kernel_parameters: Vec::new(),
@@ -69,13 +79,17 @@ impl Default for ImageOptions {
 }
 
 impl ImageOptions {
+    pub(crate) fn name_platform(&self) -> String {
+        self.platform.format_name(self.architecture, self.variant.as_deref())
+    }
+
     pub(crate) fn describe_image(&self) -> OsImageInfo {
-        let platform = list_mkosi_profiles(self)[0].to_owned();
         OsImageInfo {
-            level: OS_LEVELS.max,
+            level: choose_os_levels(self.architecture).max,
             revision: OsImageInfo::REVISION,
             version: self.version,
-            platform,
+            platform: self.name_platform(),
+            packages: Some(self.packages.clone()),
             shell: self.debug,
             signer: self.secure_boot.as_ref().map(|key| key.fingerprint.clone()),
             ..OsImageInfo::default()
@@ -150,6 +164,14 @@ impl OsImage {
     pub fn packages(&self) -> Result<DebianPackages> {
         let path = self.folder.join(PACKAGES_FILE);
         Ok(serde_json::from_slice(&fs::read(&path).with_context(|| format!("Cannot read {}", path.display()))?)?)
+    }
+
+    /// Lists the packages that its builder has `requested`, and those that have come with them.
+    pub(crate) fn list_added_packages(&self, requested: &[String]) -> Result<Vec<String>> {
+        let path = self.folder.join(ROOT_PACKAGES_FILE);
+        let names = fs::read_to_string(&path).with_context(|| format!("Cannot read {}", path.display()))?;
+        let added = select_added_packages(names.split_whitespace().map(str::to_owned));
+        Ok(added.iter().chain(requested).cloned().collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     /// Reads the source packages of the image and its initrd, as `NAME=VERSION`.
@@ -237,8 +259,9 @@ fn list_mkosi_profiles(options: &ImageOptions) -> Vec<&'static str> {
 
 fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Path) -> Result<()> {
     let profiles = list_mkosi_profiles(&inputs.options);
-    let work = cache.root().join("mkosi").join(profiles.join("-"));
-    // Two runs with the same profiles must not use mkosi's cache at the same time.
+    let name = inputs.options.name_platform() + if inputs.options.debug { ".debug" } else { "" };
+    let work = cache.root().join("mkosi").join(name);
+    // Two runs for the same kind of image must not use mkosi's cache at the same time.
     fs::create_dir_all(&work).with_context(|| format!("Cannot create {}", work.display()))?;
     let lock = fs::File::create(work.join("lock")).with_context(|| format!("Cannot lock {}", work.display()))?;
     lock.lock().with_context(|| format!("Cannot lock {}", work.display()))?;
@@ -249,7 +272,7 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     recreate_folder(&output)?;
     let workspace = work.join("workspace");
     recreate_folder(&workspace)?;
-    let mut mkosi = tools.command("mkosi");
+    let mut mkosi = tools.command_with_emulator("mkosi")?;
     mkosi.arg("--directory").arg(&project).args(profiles.iter().flat_map(|name| ["--profile", name]));
     for (option, folder) in [
         ("--package-cache-directory", cache.root().join("mkosi/packages")),
@@ -263,17 +286,20 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     // The release inside is already compressed, and emulated machines read the rest at boot. So speed matters more
     // than size.
     let is_shipped = inputs.profile == BuildProfile::Shipped;
-    mkosi
-        .env("SYSTEMD_REPART_MKFS_OPTIONS_EROFS", if is_shipped { "-zlz4hc,4 -C65536 -Efragments,dedupe" } else { "" });
+    let compression = is_shipped.then_some("-zlz4hc,4 -C65536 -Efragments,dedupe");
+    let erofs: Vec<_> = compression.into_iter().chain(crate::host::choose_erofs_block_option()?).collect();
+    mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_EROFS", erofs.join(" "));
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_VFAT", "-n ESP");
     let key = inputs.options.secure_boot.as_ref().map(|key| key.stage(cache, tools)).transpose()?;
     mkosi.args(list_mkosi_options(&inputs.options)).args(key.iter().flat_map(|key| key.list_mkosi_options()));
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
-    crate::drivers::check_drivers(tools, &output, inputs.options.platform == Platform::Metal, &inputs.options.drivers)?;
+    crate::drivers::check_drivers(tools, &output, &inputs.options)?;
     record_packages(&work, folder, is_new_version)?;
     collect_mkosi_output(&output, folder)?;
-    crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
+    if inputs.options.architecture.is_amd64() {
+        crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
+    }
     // Whoever adds packages is limited only by the partitions.
     if is_shipped && inputs.options.packages.is_empty() {
         check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?, inputs.options.platform)?;
@@ -289,6 +315,14 @@ fn list_mkosi_options(options: &ImageOptions) -> Vec<String> {
     ];
     let items = lists.iter().flat_map(|(option, items)| items.iter().map(move |item| format!("--{option}={item}")));
     let enrolment = options.secure_boot.as_ref().map(|key| format!("--secure-boot-auto-enroll={}", key.is_enrolled()));
+    let architecture: &[&str] = match options.architecture {
+        Architecture::Amd64 => &["--architecture=x86-64"],
+        // An emulator's default processor authenticates pointers, which slows every call down.
+        Architecture::Arm64 => {
+            &["--architecture=arm64", "--environment=QEMU_CPU=cortex-a72", "--pass-environment=QEMU_CPU"]
+        }
+    };
+    let items = items.chain(architecture.iter().map(ToString::to_string));
     items.chain([format!("--image-version={}", options.version)]).chain(enrolment).collect()
 }
 
@@ -316,6 +350,8 @@ fn record_packages(work: &Path, folder: &Path, is_new_version: bool) -> Result<(
         }
         changes.iter().for_each(|change| eprintln!("         {change}"));
     }
+    let names = Vec::from_iter(sbom::read_mkosi_manifests(&[work.join("output/kubeboot.manifest")])?.into_keys());
+    fs::write(folder.join(ROOT_PACKAGES_FILE), names.join(" ")).context("Cannot list the packages")?;
     let text = serde_json::to_string_pretty(&packages)?;
     [work, folder]
         .iter()

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use model::architecture::Architecture;
 pub use model::disk_image::InstallerFormat;
 use model::disk_image::pe;
 use model::disk_image::user_data::SCRIPT_LINE;
@@ -23,13 +24,12 @@ use crate::{bios_notice, find_repository_root};
 const MEBIBYTE: u64 = 1 << 20;
 /// The name of the unified kernel image. iPXE passes it as the first kernel parameter, so it can't be `kubeboot.efi`.
 const KERNEL_IMAGE: &str = "installer.efi";
-/// bootctl writes these two copies of the boot loader.
-const BOOT_LOADERS: [&str; 2] = ["EFI/systemd/systemd-bootx64.efi", "EFI/BOOT/BOOTX64.EFI"];
 
 /// A build's working directory, in the cache.
 struct Workspace<'a> {
     tools: &'a ToolsTree,
     folder: &'a Path,
+    architecture: Architecture,
 }
 
 impl Workspace<'_> {
@@ -57,7 +57,7 @@ pub fn write_installer(
     target: &Path,
 ) -> Result<()> {
     let folder = tempfile::tempdir_in(cache.root()).context("Cannot create a folder in the cache")?;
-    let work = Workspace { tools, folder: folder.path() };
+    let work = Workspace { tools, folder: folder.path(), architecture: options.architecture };
     let files = match format {
         InstallerFormat::Iso => work.folder.join("iso"),
         InstallerFormat::Netboot => work.in_initrd(payload::FOLDER),
@@ -124,8 +124,9 @@ fn extract_esp(work: &Workspace<'_>, image: &OsImage, folder: &Path) -> Result<V
     let mut copy = work.tools.command("mcopy");
     copy.args(["-s", "-i", &format!("{}@@1M", image.disk().display()), "::/*"]).arg(folder);
     run_command(&mut copy, "read the image's ESP")?;
-    install_file(&folder.join(BOOT_LOADERS[0]), &work.in_initrd(payload::BOOT_LOADER_PATH), 0o644)?;
-    BOOT_LOADERS.iter().try_for_each(|loader| fs::remove_file(folder.join(loader)))?;
+    let loaders = payload::list_boot_loader_copies(work.architecture);
+    install_file(&folder.join(&loaders[0]), &work.in_initrd(&payload::locate_boot_loader(work.architecture)), 0o644)?;
+    loaders.iter().try_for_each(|loader| fs::remove_file(folder.join(loader)))?;
     let (mut pending, mut files) = (vec![folder.to_owned()], Vec::new());
     while let Some(path) = pending.pop() {
         if path.is_dir() {
@@ -170,6 +171,10 @@ fn link_kernel_image(
         "--output",
         KERNEL_IMAGE,
     ]);
+    if work.architecture != Architecture::HOST {
+        let name = work.architecture.efi_name();
+        ukify.args([format!("--efi-arch={name}"), format!("--stub=/usr/lib/systemd/boot/efi/linux{name}.efi.stub")]);
+    }
     ukify.arg("--linux").arg(image.kernel()).arg("--initrd").arg(image.initrd()).arg("--initrd=installer.cpio");
     ukify.arg(format!("--cmdline={command_line}")).args(key.iter().flat_map(|key| key.list_ukify_options()));
     run_command(&mut ukify, "link the installer's kernel image")
@@ -180,18 +185,24 @@ fn write_iso(work: &Workspace<'_>, label: &str, target: &Path) -> Result<()> {
     let kibibytes = (fs::metadata(work.folder.join(KERNEL_IMAGE))?.len() / MEBIBYTE + 4) * 1024;
     work.run("mkfs.vfat", &format!("-C -n INSTALLER esp.img {kibibytes}"))?;
     work.run("mmd", "-i esp.img ::EFI ::EFI/BOOT ::loader ::loader/credentials")?;
-    work.run("mcopy", &format!("-i esp.img {KERNEL_IMAGE} ::{}", BOOT_LOADERS[1]))?;
+    work.run(
+        "mcopy",
+        &format!("-i esp.img {KERNEL_IMAGE} ::{}", payload::list_boot_loader_copies(work.architecture)[1]),
+    )?;
     let boot = "-partition_offset 16 -append_partition 2 0xef esp.img -appended_part_as_gpt \
                 -e --interval:appended_partition_2:all:: -no-emul-boot";
     work.run("xorriso", &format!("-as mkisofs -quiet -r -J -V {label} {boot} -o installer.iso iso"))?;
-    bios_notice::write_bios_notice(&work.folder.join("installer.iso"))?;
+    if work.architecture.is_amd64() {
+        bios_notice::write_bios_notice(&work.folder.join("installer.iso"))?;
+    }
     copy_disk(&work.folder.join("installer.iso"), target)
 }
 
 fn write_netboot_files(work: &Workspace<'_>, command_line: &str, target: &Path) -> Result<()> {
     install_file(&work.folder.join(KERNEL_IMAGE), &target.join(KERNEL_IMAGE), 0o644)?;
-    // This build uses the firmware's driver, with which the machine has just loaded it.
-    install_file(&work.tools.root().join("usr/lib/ipxe/snponly.efi"), &target.join("ipxe.efi"), 0o644)?;
+    // The first build uses the firmware's driver, with which the machine has just loaded it. arm64 has no such build.
+    let ipxe = if work.architecture.is_amd64() { "snponly.efi" } else { "ipxe-arm64.efi" };
+    install_file(&work.tools.root().join("usr/lib/ipxe").join(ipxe), &target.join("ipxe.efi"), 0o644)?;
     let script = target.join("autoexec.ipxe");
     // People add their settings to it.
     if script.exists() {

@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use model::architecture::Architecture;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, ensure_identical, remove_directory};
+use crate::toolchain::{Toolchain, locate_cargo_home, name_rust_target};
 use crate::{command, find_repository_root, host};
-
-/// Always given to cargo: without a target, it would use the flags for build scripts too.
-pub(crate) const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
 /// How kubeboot is compiled and packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -28,26 +27,68 @@ pub enum BuildProfile {
 /// # Errors
 /// It does not compile.
 pub fn build_kubeboot(cache: &Cache, profile: BuildProfile) -> Result<PathBuf> {
+    build_kubeboot_for(cache, profile, Architecture::HOST)
+}
+
+/// The same for machines of this architecture. For the other one, it is always optimised: a quick build could share no
+/// library with this program, and is mostly for an emulator.
+///
+/// # Errors
+/// It does not compile.
+pub fn build_kubeboot_for(cache: &Cache, profile: BuildProfile, architecture: Architecture) -> Result<PathBuf> {
     host::ensure_packages(&["gcc", "libc6-dev"])?;
-    let name = match profile {
-        BuildProfile::Shipped => "kubeboot",
-        BuildProfile::Quick => "kubeboot-quick",
-    };
-    let lock = fs::File::create(cache.root().join(format!("{name}-binary.lock")))
-        .context("Cannot create the lock of the kubeboot build")?;
-    lock.lock().context("Cannot lock the kubeboot build")?;
-    let key = compute_cache_key()?;
-    let entry = cache.get_or_create(name, &key, EntryCheck::Content, |folder| {
-        eprintln!("       building kubeboot");
-        let built = match profile {
-            BuildProfile::Shipped => recompile_kubeboot(&cache.root().join("target"))?,
-            BuildProfile::Quick => compile_incrementally(cache)?,
+    let toolchain = Toolchain::ensure(cache, architecture)?;
+    let is_quick = profile == BuildProfile::Quick && toolchain.is_native();
+    let name = if is_quick { "kubeboot-quick".to_owned() } else { name_shipped_build(&toolchain) };
+    let _lock = lock_build(cache, &name)?;
+    let key = compute_cache_key(&toolchain)?;
+    let entry = cache.get_or_create(&name, &key, EntryCheck::Content, |folder| {
+        eprintln!("       building kubeboot for {architecture}");
+        let built = match is_quick {
+            false => recompile_kubeboot(&toolchain, &locate_target_folder(cache, &toolchain))?,
+            true => compile_incrementally(cache)?,
         };
         // Otherwise the cache would keep a binary of the changed sources under the key of the old ones.
-        ensure!(compute_cache_key()? == key, "kubeboot's sources were changed while it was built. Fix: build again");
+        ensure!(
+            compute_cache_key(&toolchain)? == key,
+            "kubeboot's sources were changed while it was built. Fix: build again"
+        );
         fs::copy(&built, folder.join("kubeboot")).map(drop).with_context(|| format!("Cannot copy {}", built.display()))
     })?;
     Ok(entry.join("kubeboot"))
+}
+
+fn name_shipped_build(toolchain: &Toolchain) -> String {
+    if toolchain.is_native() { "kubeboot".to_owned() } else { format!("kubeboot-{}", toolchain.architecture()) }
+}
+
+fn lock_build(cache: &Cache, name: &str) -> Result<fs::File> {
+    let lock = fs::File::create(cache.root().join(format!("{name}-binary.lock")))
+        .context("Cannot create the lock of the kubeboot build")?;
+    lock.lock().context("Cannot lock the kubeboot build")?;
+    Ok(lock)
+}
+
+/// Another Rust may compile for the other architecture, and would replace the build scripts in a shared folder.
+fn locate_target_folder(cache: &Cache, toolchain: &Toolchain) -> PathBuf {
+    let ending = if toolchain.is_native() { String::new() } else { toolchain.architecture().to_string() };
+    cache.root().join("target").with_extension(ending)
+}
+
+/// Checks the types of kubeboot for an architecture.
+///
+/// # Errors
+/// It does not compile.
+pub fn check_kubeboot(cache: &Cache, architecture: Architecture) -> Result<()> {
+    let toolchain = Toolchain::ensure(cache, architecture)?;
+    let (_lock, target) =
+        (lock_build(cache, &name_shipped_build(&toolchain))?, locate_target_folder(cache, &toolchain));
+    remove_own_crates(&toolchain, &target)?;
+    let mut check = build_cargo_command(&toolchain, &target, "check")?;
+    command::run_command(
+        check.args(["--locked", "--package", "kubeboot"]),
+        &format!("check kubeboot for {architecture}"),
+    )
 }
 
 /// Returns a command for cargo that writes programs to `output`, and shares compiled libraries with the profile `tools`
@@ -75,20 +116,22 @@ fn compile_incrementally(cache: &Cache) -> Result<PathBuf> {
     Ok(output.join("tools/kubeboot"))
 }
 
-/// Compiles the workspace's crates anew. Cargo compares times, so it would consider files up to date that another
-/// checkout compiled after this one was changed.
-fn recompile_kubeboot(target: &Path) -> Result<PathBuf> {
-    let mut clean = build_cargo_command(target);
-    clean.args(["clean", "--quiet", "--release", "--workspace", "--target", TARGET_TRIPLE]);
-    command::run_command(&mut clean, "remove kubeboot's earlier build")?;
-    compile_kubeboot(target)
+/// Cargo compares times, so it would consider files up to date that another checkout compiled after this one was changed.
+fn remove_own_crates(toolchain: &Toolchain, target: &Path) -> Result<()> {
+    let mut clean = build_cargo_command(toolchain, target, "clean")?;
+    command::run_command(clean.arg("--workspace"), "remove kubeboot's earlier build")
+}
+
+fn recompile_kubeboot(toolchain: &Toolchain, target: &Path) -> Result<PathBuf> {
+    remove_own_crates(toolchain, target).and_then(|()| compile_kubeboot(toolchain, target))
 }
 
 /// Returns a cache key of everything that can change a byte of the binary. The lock file pins the dependencies.
-fn compute_cache_key() -> Result<CacheKey> {
-    let rustc = command::capture_output(Command::new("rustc").arg("-vV"), "read rustc's version")?;
-    let gcc = command::capture_output(Command::new("gcc").arg("--version"), "read gcc's version")?;
+fn compute_cache_key(toolchain: &Toolchain) -> Result<CacheKey> {
+    let rustc = command::capture_output(toolchain.rustc()?.arg("-vV"), "read rustc's version")?;
+    let gcc = command::capture_output(toolchain.gcc().arg("--version"), "read gcc's version")?;
     let mut key = CacheKey::builder("kubeboot binary 2")
+        .architecture(toolchain.architecture())
         .input("rustc", rustc)
         .input("gcc", gcc)
         .input("flags", STATIC_LINK_FLAGS);
@@ -111,31 +154,31 @@ fn compute_cache_key() -> Result<CacheKey> {
 ///
 /// # Errors
 /// It does not compile, or a byte differs.
-pub fn verify_reproducible_build(cache: &Cache, first: &Path) -> Result<()> {
+pub fn verify_reproducible_build(cache: &Cache, first: &Path, architecture: Architecture) -> Result<()> {
     eprintln!("Building kubeboot again to compare the binaries");
     let target = cache.root().join("target.again");
     remove_directory(&target)?;
-    ensure_identical(first, &compile_kubeboot(&target)?)?;
+    ensure_identical(first, &compile_kubeboot(&Toolchain::ensure(cache, architecture)?, &target)?)?;
     remove_directory(&target)
 }
 
 /// Runs cargo, and returns the path of the binary in `target`.
-fn compile_kubeboot(target: &Path) -> Result<PathBuf> {
-    let mut build = build_cargo_command(target);
-    build.args(["build", "--quiet", "--locked", "--release", "--package", "kubeboot", "--target", TARGET_TRIPLE]);
-    command::run_command(&mut build, "compile kubeboot")?;
-    Ok(target.join(TARGET_TRIPLE).join("release/kubeboot"))
+fn compile_kubeboot(toolchain: &Toolchain, target: &Path) -> Result<PathBuf> {
+    let mut build = build_cargo_command(toolchain, target, "build")?;
+    command::run_command(build.args(["--locked", "--package", "kubeboot"]), "compile kubeboot")?;
+    Ok(target.join(name_rust_target(toolchain.architecture())).join("release/kubeboot"))
 }
 
-fn build_cargo_command(target: &Path) -> Command {
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(find_repository_root());
+fn build_cargo_command(toolchain: &Toolchain, target: &Path, subcommand: &str) -> Result<Command> {
+    let mut cargo = toolchain.cargo()?;
+    // Without a target, cargo would use the flags for build scripts too.
+    cargo.args([subcommand, "--quiet", "--release", "--target", &name_rust_target(toolchain.architecture())]);
     cargo.env("CARGO_TARGET_DIR", target).env("RUSTFLAGS", build_rust_flags()).env_remove("CARGO_ENCODED_RUSTFLAGS");
     // Without this, AWS-LC gathers entropy from CPU timing before its first random byte. That takes 27 ms of CPU
     // time in each process, and 0.4 s in an emulated machine. getrandom(2), which waits until the kernel has
     // entropy, is enough.
     cargo.env("AWS_LC_SYS_NO_JITTER_ENTROPY", "1");
-    cargo
+    Ok(cargo)
 }
 
 const STATIC_LINK_FLAGS: &str = "-C target-feature=+crt-static";
@@ -143,8 +186,7 @@ const STATIC_LINK_FLAGS: &str = "-C target-feature=+crt-static";
 /// Returns [`STATIC_LINK_FLAGS`] and a flag that replaces the path of the dependencies' sources with `/cargo`, so
 /// that the binary contains no path of the build machine.
 fn build_rust_flags() -> String {
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
-    let home = home.or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cargo")));
-    let remap = home.map(|home| format!(" --remap-path-prefix={}=/cargo", home.display())).unwrap_or_default();
+    let remap =
+        locate_cargo_home().map(|home| format!(" --remap-path-prefix={}=/cargo", home.display())).unwrap_or_default();
     format!("{STATIC_LINK_FLAGS}{remap}")
 }

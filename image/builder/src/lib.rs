@@ -34,6 +34,7 @@ pub mod secure_boot;
 pub mod signing_keys;
 pub mod slow_clock;
 pub mod tar;
+mod toolchain;
 pub mod tools_tree;
 
 use std::path::{Path, PathBuf};

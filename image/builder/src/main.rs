@@ -31,9 +31,11 @@ use image_builder::sbom::{DebianPackages, write_sbom};
 use image_builder::secure_boot::{Enrolment, SecureBootKey};
 use image_builder::signing_keys::{SigningKeyName, SigningKeyStore};
 use image_builder::tools_tree::{self, ToolsTree};
+use model::architecture::Architecture;
 use model::release::ReleaseVersion;
 use model::release::distributor::parse_folder_url;
 use model::release::signature::KeyId;
+use model::release::target::parse_variant;
 use model::release::timestamp::Timestamp;
 
 /// Builds kubeboot's components, signed releases and disk images, and boots them.
@@ -104,6 +106,9 @@ enum Command {
 
 #[derive(Debug, Clone, Args)]
 struct SourceArgs {
+    /// Architecture of the machines [default: this computer's]
+    #[arg(long, value_enum)]
+    arch: Option<Architecture>,
     /// Version of Kubernetes, one of image/components/versions.toml
     #[arg(long, value_name = "VERSION")]
     kubernetes: Option<String>,
@@ -161,6 +166,9 @@ struct ImageArgs {
     /// Version of the OS image. A machine upgrades only to a higher one
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     os_version: u32,
+    /// A name for this image's additions. Its machines upgrade only to images with the same name
+    #[arg(long, value_name = "NAME", value_parser = parse_variant)]
+    variant: Option<String>,
     /// A further package of Debian, also of non-free-firmware; may be given several times
     #[arg(long = "package", value_name = "NAME", value_parser = parse_name)]
     packages: Vec<String>,
@@ -190,7 +198,7 @@ struct ImageArgs {
 
 #[derive(Debug, Args)]
 struct PublishArgs {
-    /// The folder. It gets one folder for each architecture, and keeps what it has
+    /// The folder. It gets the channel x86_64, which has both architectures, and keeps what it has
     folder: PathBuf,
     /// The URL at which a web server offers that folder. The published command knows it, and the keys
     #[arg(long, required_unless_present = "renew", value_parser = parse_folder_url)]
@@ -272,6 +280,9 @@ impl BuildArgs {
             (Format::Upgrade | Format::Installer(_), _, Some(_)) => {
                 "this --format writes no disk, so it has no --size\n"
             }
+            (Format::Disk(DiskFormat::Ova), ..) if !self.image.release.source.architecture().is_amd64() => {
+                "an OVA describes a machine of amd64; take --format vmdk\n"
+            }
             (Format::Installer(_), ..) if self.image.platform != Some(Platform::Metal) => {
                 "an installer needs --platform metal\n"
             }
@@ -300,6 +311,12 @@ impl BootArgs {
     }
 }
 
+impl SourceArgs {
+    fn architecture(&self) -> Architecture {
+        self.arch.unwrap_or(Architecture::HOST)
+    }
+}
+
 impl ImageArgs {
     fn select_enrolment(&self) -> Enrolment {
         if self.no_enrolment { Enrolment::Off } else { self.enrolment.unwrap_or_default() }
@@ -314,6 +331,8 @@ impl ImageArgs {
         let key = key.map(|(key, certificate)| SecureBootKey::open(key, certificate)).transpose()?;
         Ok(ImageOptions {
             platform: self.platform.unwrap_or(Platform::Vm),
+            architecture: self.release.source.architecture(),
+            variant: self.variant.clone(),
             debug: self.profile == Some(Profile::Debug),
             version: self.os_version,
             kernel_parameters: self.kernel_parameters.clone(),
@@ -327,6 +346,7 @@ impl ImageArgs {
 impl From<SourceArgs> for ComponentSource {
     fn from(args: SourceArgs) -> Self {
         Self {
+            architecture: args.architecture(),
             kubernetes: args.kubernetes,
             official_binaries: args.from,
             verify_reproducible: args.verify_reproducible,
@@ -465,7 +485,14 @@ fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Resul
         }
         Format::Disk(format) => {
             let size = args.size.or(format.default_size());
-            export_disk(cache, &tools, &release.kubeboot, &image.disk(), (format, size), &output)?;
+            export_disk(
+                cache,
+                &tools,
+                &release.ensure_native_kubeboot(cache)?,
+                &image.disk(),
+                (format, size),
+                &output,
+            )?;
             if size.is_none() {
                 eprintln!(
                     "       a node needs {} GiB: put the image on a larger disk, or give --size",
@@ -489,7 +516,7 @@ fn build_image(cache: &Cache, args: &ImageArgs, progress: &mut Progress) -> Resu
     announce_work("building what the cache lacks", || {
         build_programs(cache, &inputs, true)?;
         progress.finish_step("programs");
-        let tools = ToolsTree::ensure(cache)?;
+        let tools = ToolsTree::ensure_for(cache, options.architecture)?;
         progress.finish_step("tools tree");
         let image = image::build_image_with_release(cache, &tools, &inputs, &options, progress)?;
         Ok((tools, image))
@@ -514,6 +541,8 @@ mod tests {
         for line in [
             "--platform metal --format netboot --output Cargo.toml",
             "--package a,b",
+            "--variant arm64",
+            "--arch arm64 --format ova --output a",
             "--secure-boot-key a",
             "--no-enrolment",
             "--enrolment if-safe",

@@ -2,6 +2,7 @@
 //! `io.containerd.image.name`.
 
 use anyhow::Result;
+use model::architecture::Architecture;
 use model::hex::encode_hex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -10,9 +11,19 @@ use crate::tar::TarWriter;
 
 /// Builds the archive of an image with one uncompressed layer. `container` holds the defaults of its containers.
 pub fn build_image_archive(name: &str, container: &Value, layer: &[u8]) -> Result<Vec<u8>> {
+    build_image_archive_for(Architecture::HOST, name, container, layer)
+}
+
+/// The same for an image whose programs have this architecture.
+pub fn build_image_archive_for(
+    architecture: Architecture,
+    name: &str,
+    container: &Value,
+    layer: &[u8],
+) -> Result<Vec<u8>> {
     let layer_digest = encode_hex(&Sha256::digest(layer));
     let config = json!({
-        "architecture": "amd64", "os": "linux",
+        "architecture": architecture, "os": "linux",
         "config": container,
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer_digest}")] },
     })

@@ -42,6 +42,7 @@ pub fn pack_os_image(
         .with_context(|| format!("Cannot take {} apart", image.disk().display()))?;
     // Chunks leave out the empty space of the partitions. The rest is compressed already.
     let mut mkfs = tools.command("mkfs.erofs");
+    mkfs.args(crate::host::choose_erofs_block_option()?);
     mkfs.args([&format!("--chunksize={MEBIBYTE}"), "--all-root", "--quiet", "-T0", "-Uclear"]).args([&erofs, &tree]);
     command::run_command(&mut mkfs, "pack the OS image")?;
     let sha256 = hash_file(&erofs)?.parse()?;
@@ -53,6 +54,7 @@ pub fn pack_os_image(
         os_image: Some(OsImageInfo {
             keys: ReleaseKeys::parse(&factory.keys)?.ids(),
             root_hash: OsImageInfo::parse_root_hash(&image.command_line()?),
+            packages: Some(image.list_added_packages(&options.packages)?),
             ..options.describe_image()
         }),
         needs_reboot: true,

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::cache::Cache;
 use crate::components::{COMPONENT_GROUPS, build_component_group};
-use crate::kubeboot_binary::build_kubeboot;
+use crate::kubeboot_binary::build_kubeboot_for;
 use crate::release::ReleaseInputs;
 use crate::tools_tree::ToolsTree;
 
@@ -28,9 +28,15 @@ pub fn build_programs(cache: &Cache, inputs: &ReleaseInputs, needs_tools: bool) 
     }
     // Kubernetes is the first group, and takes as long as all the rest. The builds that often use only one processor
     // run beside it: first kubeboot, which compiles while Go still downloads.
-    builds.insert(1, Box::new(|| build_kubeboot(cache, inputs.profile).map(drop)));
+    builds.insert(1, Box::new(|| build_kubeboot_for(cache, inputs.profile, inputs.source.architecture).map(drop)));
     if needs_tools {
-        builds.insert(2, Box::new(|| ToolsTree::ensure(cache).map(drop)));
+        builds.insert(
+            2,
+            Box::new(|| {
+                // A kernel that can't register the emulator is found before the long builds have ended.
+                ToolsTree::ensure_for(cache, inputs.source.architecture)?.command_with_emulator("true").map(drop)
+            }),
+        );
     }
     run_two_at_a_time(builds)
 }

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
+use model::architecture::Architecture;
 pub use model::local_cluster::qemu::Accelerator;
 use model::local_cluster::qemu::{
-    EMULATION_KERNEL_PARAMETER, KVM_PROBE_ARGUMENTS, KVM_PROBE_TIMEOUT, MISSING_ROOT_MESSAGE, escape_commas,
+    EMULATION_KERNEL_PARAMETER, KVM_PROBE_TIMEOUT, MISSING_ROOT_MESSAGE, escape_commas, list_probe_arguments,
+    name_program,
 };
 use serde_json::{Value, json};
 
@@ -176,7 +178,7 @@ impl MachineConfig {
     }
 
     fn add_hardware_arguments(&self, arguments: &mut Arguments) {
-        let (accelerator, processor) = self.accelerator.choose_processor();
+        let (accelerator, processor) = self.accelerator.choose_processor(Architecture::Amd64);
         arguments.flag("-nodefaults").flag("-no-user-config");
         arguments.option("-machine", self.hardware.machine_type()).option("-accel", accelerator);
         arguments.option("-cpu", processor).option("-smp", self.cpus.to_string());
@@ -453,7 +455,7 @@ impl Drop for RunningMachine {
 /// # Errors
 /// The cache cannot be written, or QEMU does not start.
 pub fn detect_accelerator(cache: &Cache, tools: &ToolsTree, kernel: &Path) -> Result<Accelerator> {
-    if !Path::new("/dev/kvm").exists() {
+    if !Path::new("/dev/kvm").exists() || tools.architecture() != Architecture::HOST {
         return Ok(Accelerator::Tcg);
     }
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").context("Cannot read this boot's id")?;
@@ -468,8 +470,8 @@ pub fn detect_accelerator(cache: &Cache, tools: &ToolsTree, kernel: &Path) -> Re
 
 /// Returns whether a kernel under KVM starts and reports that it has no root file system.
 fn kernel_starts_under_kvm(tools: &ToolsTree, kernel: &Path, console: &Path) -> Result<bool> {
-    let mut command = tools.command("qemu-system-x86_64");
-    command.args(KVM_PROBE_ARGUMENTS).arg("-serial");
+    let mut command = tools.command(&name_program(Architecture::HOST));
+    command.args(list_probe_arguments(Architecture::HOST, Accelerator::Kvm)).arg("-serial");
     command.arg(format!("file:{}", escape_commas(&console.display().to_string()))).arg("-kernel").arg(kernel);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().context("Cannot start QEMU to probe KVM")?;

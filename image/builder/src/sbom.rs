@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::command::capture_output;
 use crate::components::Components;
+use crate::toolchain::name_rust_target;
 
 /// A package, by the parts of its package URL.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
@@ -36,7 +37,12 @@ pub fn list_release_packages(components: &Components) -> Result<BTreeSet<Package
     let mut packages = parse_go_modules(&capture_output(&mut go, "list the modules of the release's programs")?);
     let mut cargo = Command::new("cargo");
     cargo.current_dir(crate::find_repository_root()).args(["tree", "--quiet", "--locked", "--package=kubeboot"]);
-    cargo.args(["--edges=normal,no-proc-macro", "--prefix=none", "--target", crate::kubeboot_binary::TARGET_TRIPLE]);
+    cargo.args([
+        "--edges=normal,no-proc-macro",
+        "--prefix=none",
+        "--target",
+        &name_rust_target(components.architecture),
+    ]);
     let parse_crate = |line: &str| {
         let (name, rest) = line.split_once(" v")?;
         Some(Package::new("cargo", name, rest.split(' ').next()?))

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use model::architecture::Architecture;
 use model::local_cluster::qemu;
 
 use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::host;
-
-const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+use crate::toolchain::name_gnu_target;
 
 /// A copy of libfaketime that programs of the tools tree can load: they don't see the host's `/usr`.
 #[derive(Debug, Clone)]
@@ -22,10 +22,11 @@ impl SlowClock {
     /// The package can't be installed, or the cache can't be written.
     pub fn install(cache: &Cache) -> Result<Self> {
         host::ensure_packages(&["libfaketime"])?;
-        let key = CacheKey::builder("libfaketime 1").files("library", Path::new(LIBRARY))?.finish();
+        let library = format!("/usr/lib/{}/faketime/libfaketimeMT.so.1", name_gnu_target(Architecture::HOST));
+        let key = CacheKey::builder("libfaketime 1").files("library", Path::new(&library))?.finish();
         let name = "libfaketime.so";
         let folder = cache.get_or_create("libfaketime", &key, EntryCheck::Content, |folder| {
-            fs::copy(LIBRARY, folder.join(name)).map(drop).with_context(|| format!("Cannot copy {LIBRARY}"))
+            fs::copy(&library, folder.join(name)).map(drop).with_context(|| format!("Cannot copy {library}"))
         })?;
         Ok(Self(folder.join(name)))
     }

@@ -5,6 +5,8 @@
 //! a private mount namespace, mounts a temporary overlay over the tree, binds the machine's own folders into it
 //! at the same paths, and enters it with pivot_root. chroot is not enough, because mkosi's sandbox needs `/` to
 //! be a mount point.
+//!
+//! The other architecture has a tree of its own, which also has compilers and an emulator.
 
 use std::ffi::OsString;
 use std::fs;
@@ -13,11 +15,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
+use model::architecture::Architecture;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::debian_mirrors::{self, DebianMirrors};
+use crate::toolchain::name_cross_compiler_package;
 use crate::{command, host};
 
 /// The packages in the tree, in addition to debootstrap's minimal system.
@@ -54,6 +58,14 @@ const PACKAGES: &[&str] = &[
     "zstd",
 ];
 
+const ARM64_PACKAGES: [&str; 2] = ["qemu-efi-aarch64", "qemu-system-arm"];
+/// What builds for the other architecture, and the packages of that architecture.
+const CROSS_PACKAGES: [&str; 6] = ["cargo", "gcc", "libc6-dev", "pkgconf", "qemu-user", "rustc"];
+const FOREIGN_PACKAGES: [&str; 4] = ["libc6-dev", "libseccomp-dev", "libstd-rust-dev", "systemd-boot-efi"];
+
+/// Lists further folders of the machine that a program in the tree sees, one on each line.
+const FOLDERS_VARIABLE: &str = "KUBEBOOT_TREE_FOLDERS";
+
 /// Top-level folders that belong to the tree. All others are the machine's own, at the same paths.
 const TREE_FOLDERS: &[&str] = &["bin", "boot", "etc", "lib", "lib32", "lib64", "libx32", "sbin", "usr", "var", "run"];
 
@@ -74,6 +86,23 @@ enum MountMode {
 pub struct ToolsTree {
     root: PathBuf,
     cache_key: CacheKey,
+    architecture: Architecture,
+}
+
+fn list_packages(architecture: Architecture) -> Vec<String> {
+    let emulation = ARM64_PACKAGES.iter().filter(|_| architecture == Architecture::Arm64);
+    let mut packages: Vec<_> = PACKAGES.iter().chain(emulation).map(ToString::to_string).collect();
+    if architecture != Architecture::HOST {
+        packages.extend(CROSS_PACKAGES.map(str::to_owned));
+        packages.extend(FOREIGN_PACKAGES.map(|name| format!("{name}:{architecture}")));
+        packages.push(name_cross_compiler_package(architecture));
+    }
+    packages
+}
+
+fn compute_cache_key(architecture: Architecture) -> CacheKey {
+    let key = CacheKey::builder("tools tree 1").architecture(architecture);
+    list_packages(architecture).iter().fold(key, |key, name| key.input("package", name)).finish()
 }
 
 impl ToolsTree {
@@ -82,11 +111,30 @@ impl ToolsTree {
     /// # Errors
     /// The process is not root, or debootstrap or apt failed.
     pub fn ensure(cache: &Cache) -> Result<Self> {
-        host::require_root("create and enter the tools tree")?;
-        let cache_key =
-            PACKAGES.iter().fold(CacheKey::builder("tools tree 1"), |key, name| key.input("package", name)).finish();
-        let root = cache.get_or_create("tools", &cache_key, EntryCheck::Listing, create_tree)?;
-        Ok(Self { root, cache_key })
+        Self::ensure_for(cache, Architecture::HOST)
+    }
+
+    /// The same for the tree that builds and boots the images of this architecture.
+    ///
+    /// # Errors
+    /// As [`ensure`](Self::ensure).
+    pub fn ensure_for(cache: &Cache, architecture: Architecture) -> Result<Self> {
+        host::require_root(&format!("create and enter the tools tree for {architecture}"))?;
+        let cache_key = compute_cache_key(architecture);
+        let root = cache.get_or_create("tools", &cache_key, EntryCheck::Listing, |it| create_tree(it, architecture))?;
+        Ok(Self { root, cache_key, architecture })
+    }
+
+    /// Returns whether the cache has the tree for this architecture.
+    #[must_use]
+    pub fn is_cached(cache: &Cache, architecture: Architecture) -> bool {
+        cache.root().join("tools").join(compute_cache_key(architecture).as_str()).exists()
+    }
+
+    /// The architecture that the tree builds for.
+    #[must_use]
+    pub fn architecture(&self) -> Architecture {
+        self.architecture
     }
 
     /// The cache key of the tree.
@@ -118,6 +166,43 @@ impl ToolsTree {
     pub fn command(&self, program: &str) -> Command {
         build_tree_command(&self.root, MountMode::Overlay, program)
     }
+
+    /// The same for a program that needs these folders of the machine, also if they are below `/usr` or `/var`.
+    pub(crate) fn command_with_folders(&self, program: &Path, folders: &[PathBuf]) -> Command {
+        let mut command = self.command(&program.to_string_lossy());
+        command.env(FOLDERS_VARIABLE, folders.iter().map(|it| format!("{}\n", it.display())).collect::<String>());
+        command
+    }
+
+    /// The same for a program that starts programs of the tree's architecture. Those of the other architecture get an
+    /// emulator in a user namespace, which has a `binfmt_misc` of its own. That of the machine stays as it is.
+    ///
+    /// # Errors
+    /// The kernel is too old for that.
+    pub(crate) fn command_with_emulator(&self, program: &str) -> Result<Command> {
+        if self.architecture == Architecture::HOST {
+            return Ok(self.command(program));
+        }
+        // The start of an executable or a shared object in 64-bit ELF, up to its machine (elf(5)).
+        let machine = if self.architecture.is_amd64() { r"\x3e" } else { r"\xb7" };
+        let magic = format!(r"\x7fELF\x02\x01\x01{}\x02\x00{machine}\x00", r"\x00".repeat(9));
+        let mask = format!(r"{}\x00{}\xfe\xff\xff\xff", r"\xff".repeat(7), r"\xff".repeat(8));
+        // With the flag F, the emulator also works in the image's root, which does not have it.
+        let rule = format!(":kubeboot:M::{magic}:{mask}:/usr/bin/qemu-{}:FP", self.architecture.machine_name());
+        let build = |program| {
+            let mut unshare = self.command("unshare");
+            unshare.args(["--map-users=all", "--map-groups=all", "--mount-binfmt=/usr/lib/binfmt.d"]);
+            unshare.arg(format!("--load-interp={rule}")).arg(program);
+            unshare
+        };
+        command::run_command(&mut build("true"), "register the emulator").with_context(|| {
+            format!(
+                "An image for {} needs Linux 6.7 with binfmt_misc here. Fix: build on a newer one",
+                self.architecture
+            )
+        })?;
+        Ok(build(program))
+    }
 }
 
 fn build_tree_command(root: &Path, mode: MountMode, program: &str) -> Command {
@@ -143,9 +228,13 @@ pub fn run_debootstrap(root: &Path, suite: &str, packages: &[&str]) -> Result<()
     command::run_command(&mut debootstrap, "install a small Debian with debootstrap")
 }
 
-fn create_tree(root: &Path) -> Result<()> {
-    eprintln!("       building the tools tree: mkosi and QEMU");
+fn create_tree(root: &Path, architecture: Architecture) -> Result<()> {
+    eprintln!("       building the tools tree for {architecture}: mkosi and QEMU");
     run_debootstrap(root, "sid", &[])?;
+    if architecture != Architecture::HOST {
+        let mut dpkg = build_tree_command(root, MountMode::Writable, "dpkg");
+        command::run_command(dpkg.args(["--add-architecture", architecture.name()]), "add the architecture")?;
+    }
     let mirrors = debian_mirrors::read_host_mirrors()?;
     fs::copy("/etc/resolv.conf", root.join("etc/resolv.conf")).context("Cannot copy /etc/resolv.conf")?;
     if let Some(DebianMirrors { archive_url, .. }) = &mirrors {
@@ -157,7 +246,11 @@ fn create_tree(root: &Path) -> Result<()> {
     let mut update = build_tree_command(root, MountMode::Writable, "apt-get");
     command::run_command(update.args(options).arg("update"), "read the package lists in the tools tree")?;
     let mut install = build_tree_command(root, MountMode::Writable, "apt-get");
-    install.env("DEBIAN_FRONTEND", "noninteractive").args(options).args(["install", "--yes"]).args(PACKAGES);
+    install
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .args(options)
+        .args(["install", "--yes"])
+        .args(list_packages(architecture));
     command::run_command(&mut install, "install the packages of the tools tree")?;
     let mut clean = build_tree_command(root, MountMode::Writable, "apt-get");
     command::run_command(clean.arg("clean"), "clean the tools tree")
@@ -217,6 +310,13 @@ fn enter_tree(tree: &Path, mode: MountMode) -> Result<()> {
         }
         fs::create_dir_all(&target).with_context(|| format!("Cannot create {}", target.display()))?;
         bind_mount(&folder.path(), &target)?;
+    }
+    for folder in std::env::var(FOLDERS_VARIABLE).unwrap_or_default().lines().map(Path::new) {
+        // A whole top-level folder would hide the tree's own.
+        if let Some(below) = folder.strip_prefix("/").ok().filter(|it| it.iter().count() > 1 && folder.is_dir()) {
+            fs::create_dir_all(root.join(below)).with_context(|| format!("Cannot create {}", folder.display()))?;
+            bind_mount(folder, &root.join(below))?;
+        }
     }
     // Large temporary files must not be kept in memory.
     bind_mount(Path::new("/var/tmp"), &root.join("var/tmp"))?;

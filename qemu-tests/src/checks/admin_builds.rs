@@ -6,6 +6,9 @@ use anyhow::{Result, ensure};
 use image_builder::cache::{Cache, remove_directory};
 use image_builder::command::{capture_output, run_command};
 use image_builder::find_repository_root;
+use image_builder::kubeboot_binary::check_kubeboot;
+use image_builder::tools_tree::ToolsTree;
+use model::architecture::Architecture;
 
 use super::{ONE_PASSED, SkippedCheckError, cargo_command};
 use crate::summary::TestCounts;
@@ -37,6 +40,17 @@ pub(super) fn check_macos_build() -> Result<TestCounts> {
     }
     cargo.arg("--config").arg(format!("target.{MACOS_TARGET}.zstd.include=''"));
     run_command(&mut cargo, "check kubeboot for macOS").map(|()| ONE_PASSED)
+}
+
+/// A computer that has never built for arm64 gets none of its tools.
+pub(super) fn check_arm64_build() -> Result<TestCounts> {
+    let cache = Cache::open()?;
+    if !ToolsTree::is_cached(&cache, Architecture::Arm64) {
+        return Err(
+            SkippedCheckError("the cache has no tools for arm64; ./image/release --arch arm64 gets them").into()
+        );
+    }
+    check_kubeboot(&cache, Architecture::Arm64).map(|()| ONE_PASSED)
 }
 
 /// Installs from this folder, and from its last commit.

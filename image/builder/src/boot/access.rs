@@ -34,16 +34,29 @@ pub(super) fn render_environment(
     ["unset KUBEBOOT_CONTEXT KUBEBOOT_NODE KUBEBOOT_FINGERPRINT\n".to_owned()].into_iter().chain(exports).collect()
 }
 
-/// `kubectl` is a program that acts as kubectl when it is called by that name.
-pub(super) fn install_programs(folder: &Path, kubeboot: &Path, kubectl: &Path) -> std::io::Result<()> {
+/// `kubectl` is a program that acts as kubectl when it is called by that name. That of the other architecture needs an
+/// `emulator`.
+pub(super) fn install_programs(
+    folder: &Path,
+    kubeboot: &Path,
+    kubectl: &Path,
+    emulator: Option<&Path>,
+) -> std::io::Result<()> {
     let programs = folder.join(PROGRAM_FOLDER);
     fs::create_dir(&programs)?;
-    symlink(kubectl, programs.join("kubectl"))?;
+    let write_script = |name: &str, command: String| {
+        fs::write(programs.join(name), format!("#!/bin/sh\n{command} \"$@\"\n"))?;
+        fs::set_permissions(programs.join(name), fs::Permissions::from_mode(0o755))
+    };
+    match emulator {
+        Some(emulator) => {
+            write_script("kubectl", format!("exec {} -0 kubectl {}", quote_path(emulator), quote_path(kubectl)))?
+        }
+        None => symlink(kubectl, programs.join("kubectl"))?,
+    }
     // The cluster does not last, so it stays out of the user's own contexts and known clusters.
     let config = quote_path(&folder.join(CONFIG_FOLDER));
-    let script = format!("#!/bin/sh\nXDG_CONFIG_HOME={config} exec {} \"$@\"\n", quote_path(kubeboot));
-    fs::write(programs.join("kubeboot"), script)?;
-    fs::set_permissions(programs.join("kubeboot"), fs::Permissions::from_mode(0o755))
+    write_script("kubeboot", format!("XDG_CONFIG_HOME={config} exec {}", quote_path(kubeboot)))
 }
 
 /// Quotes a path for a POSIX shell, if it needs that.
@@ -62,7 +75,7 @@ mod tests {
     fn shell_finds_programs_key_and_nodes_in_a_folder_with_any_name() {
         let folder = tempfile::Builder::new().prefix("it's a $cache").tempdir().unwrap();
         let folder = folder.path();
-        install_programs(folder, Path::new("/usr/bin/printenv"), Path::new("/bin/sh")).unwrap();
+        install_programs(folder, Path::new("/usr/bin/printenv"), Path::new("/bin/sh"), None).unwrap();
         let nodes = ["127.0.0.1:1".into(), "127.0.0.1:2".into()];
         let script = render_environment(folder, &folder.join("key"), &nodes, 1, Some("0f3a"))
             + "command -v kubectl; kubeboot XDG_CONFIG_HOME KUBEBOOT_NODE WORKER_1 KUBEBOOT_FINGERPRINT KUBEBOOT_IDENTITY";

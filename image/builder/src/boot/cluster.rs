@@ -105,6 +105,7 @@ impl BootedCluster {
             "--without-role",
             "--output=json",
         ]);
+        command.args(["--arch", tools.architecture().name()]);
         command.arg("--image").arg(image.disk()).args(list_flags(options, accelerator));
         if let Some(volume) = create_image_volume(tools, &self.folder, &options.image_archives)? {
             command.arg("--volume").arg(volume);

@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use model::architecture::Architecture;
 
+use super::ComponentSource;
 use super::groups::{ComponentGroup, Program, SECONDARY};
 use super::overlay::{self, Overlay};
 use super::versions::KubernetesVersion;
 use crate::cache::{Cache, CacheKey, EntryCheck};
+use crate::toolchain::{Toolchain, name_cross_compiler_package};
 use crate::{command, find_repository_root, host};
 
 /// The linker drops debug information (`-w`), so the compiler need not spend an eighth of its time on it.
@@ -21,6 +24,9 @@ struct BuildPlan<'a> {
     folder: PathBuf,
     modfile: &'a str,
     linker_flags: String,
+    architecture: Architecture,
+    /// For a group with C code that is built for the other architecture.
+    cross_compiler: Option<Toolchain>,
 }
 
 /// Reads the version of the group's module from its go.mod, without the `v`.
@@ -48,25 +54,27 @@ fn select_modfile<'a>(group: &ComponentGroup, kubernetes: &'a KubernetesVersion)
     if group.name == "kube" { &kubernetes.modfile } else { "go.mod" }
 }
 
-/// Builds a group, or finds it in the cache, and returns the directory with its programs. With `rebuild`, builds it a
-/// second time without any cache and compares the results.
+/// Builds a group, or finds it in the cache, and returns the directory with its programs. With `verify_reproducible`,
+/// builds it a second time without any cache and compares the results.
 pub(super) fn build_group(
     cache: &Cache,
     group: &ComponentGroup,
     kubernetes: &KubernetesVersion,
     version: &str,
-    rebuild: bool,
+    source: &ComponentSource,
 ) -> Result<PathBuf> {
-    if let Some(packages) = group.cgo_packages {
-        host::ensure_packages(packages)?;
+    let mut plan = BuildPlan { architecture: source.architecture, ..plan_build(group, kubernetes, version) };
+    match group.cgo_packages {
+        Some(packages) if plan.architecture == Architecture::HOST => host::ensure_packages(packages)?,
+        Some(_) => plan.cross_compiler = Some(Toolchain::ensure(cache, plan.architecture)?),
+        None => {}
     }
-    let plan = plan_build(group, kubernetes, version);
     let key = compute_cache_key(&plan)?;
     let built = cache.get_or_create(&format!("components/{}", group.name), &key, EntryCheck::Content, |folder| {
-        eprintln!("       building {} {version}", group.name);
+        eprintln!("       building {} {version} for {}", group.name, plan.architecture);
         build_programs(&plan, folder, &[])
     })?;
-    if rebuild {
+    if source.verify_reproducible {
         verify_reproducible_build(cache, &plan, &key, &built)?;
     }
     Ok(built)
@@ -84,6 +92,8 @@ fn plan_build<'a>(group: &'a ComponentGroup, kubernetes: &'a KubernetesVersion, 
         folder: locate_group_directory(group),
         modfile: select_modfile(group, kubernetes),
         linker_flags: format_linker_flags(group, kubernetes, version),
+        architecture: Architecture::HOST,
+        cross_compiler: None,
     }
 }
 
@@ -92,12 +102,20 @@ fn compute_cache_key(plan: &BuildPlan<'_>) -> Result<CacheKey> {
     let go = command::capture_output(create_go_command().args(["env", "GOVERSION"]), "read Go's version")?;
     let mut key = CacheKey::builder("component 1").input("go", go.trim()).input("linker", &plan.linker_flags);
     key = key.input("compiler", COMPILER_FLAGS).input("tags", plan.group.tags.join(",")).input("modfile", plan.modfile);
+    key = key.architecture(plan.architecture);
     for program in plan.group.programs {
         key = key.input(program.name, program.package);
     }
     if let Some(packages) = plan.group.cgo_packages {
-        let mut query = Command::new("dpkg-query");
-        query.args(["--show", "--showformat=${Package} ${Version}\n"]).args(packages);
+        let mut query =
+            plan.cross_compiler.as_ref().map_or_else(|| Command::new("dpkg-query"), |it| it.command("dpkg-query"));
+        query.args(["--show", "--showformat=${Package} ${Version}\n"]);
+        match &plan.cross_compiler {
+            Some(cross) => query.arg(name_cross_compiler_package(plan.architecture)).args(
+                packages.iter().filter(|name| name.starts_with("lib")).map(|name| cross.name_library_package(name)),
+            ),
+            None => query.args(packages),
+        };
         key = key.input("packages", command::capture_output(&mut query, "list the versions of the C packages")?);
     }
     // The Kubernetes group has several go.mod files. Only the selected one affects the result.
@@ -208,8 +226,12 @@ pub(super) fn locate_module_sources(group: &ComponentGroup) -> Result<PathBuf> {
 /// Creates a Go command that ignores the caller's configuration where it could change the result.
 #[must_use]
 pub fn create_go_command() -> Command {
-    let mut go = Command::new("go");
-    go.env("GOTOOLCHAIN", "local").env("GOOS", "linux").env("GOARCH", "amd64").env("GOAMD64", "v1");
+    configure_go(Command::new("go"), Architecture::HOST)
+}
+
+fn configure_go(mut go: Command, architecture: Architecture) -> Command {
+    go.env("GOTOOLCHAIN", "local").env("GOOS", "linux").env("GOARCH", architecture.name());
+    go.env("GOAMD64", "v1").env("GOARM64", "v8.0");
     go.env("GOWORK", "off").env("GOEXPERIMENT", "").env("GOFLAGS", COMPILER_FLAGS);
     // The compiler collects its garbage less often, unless it has this much memory already. The result is the same.
     go.env("GOGC", "400").env("GOMEMLIMIT", "3GiB");
@@ -226,7 +248,15 @@ fn build_programs(plan: &BuildPlan<'_>, output: &Path, flags: &[&str]) -> Result
 }
 
 fn build_program(plan: &BuildPlan<'_>, program: &Program, output: &Path, flags: &[&str]) -> Result<()> {
-    let mut command = create_go_command();
+    let go = match &plan.cross_compiler {
+        Some(cross) => {
+            let mut download = create_go_command();
+            command::run_command(download.current_dir(&plan.folder).args(["mod", "download"]), "download the modules")?;
+            cross.go()?
+        }
+        None => Command::new("go"),
+    };
+    let mut command = configure_go(go, plan.architecture);
     command.current_dir(&plan.folder).env("CGO_ENABLED", if plan.group.cgo_packages.is_some() { "1" } else { "0" });
     command.args(if program.name.ends_with(".test") { &["test", "-c", "-vet=off"][..] } else { &["build"] });
     command.args(["-trimpath", "-buildvcs=false", "-mod=readonly"]).args(flags);

@@ -10,19 +10,22 @@ mod versions;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 pub use build::create_go_command;
 pub use groups::{COMPONENT_GROUPS, ComponentGroup, InstallDirectory, Program};
+use model::architecture::Architecture;
 pub use pin::pin_kubernetes;
 pub use versions::{KubernetesVersion, find_kubernetes_version};
 
 use crate::cache::Cache;
+use crate::toolchain::Toolchain;
 
 /// All components of a release, on the build machine's disk.
 #[derive(Debug)]
 pub struct Components {
+    /// The architecture of the programs.
+    pub architecture: Architecture,
     /// The version of Kubernetes in the release.
     pub kubernetes: KubernetesVersion,
     /// The path of each file in the release, and its path on this machine. Paths of the same file become hard links
@@ -33,8 +36,10 @@ pub struct Components {
 }
 
 /// Where the binaries come from.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct ComponentSource {
+    /// The architecture of the programs; by default this computer's.
+    pub architecture: Architecture,
     /// The version of Kubernetes; by default the first one in `image/components/versions.toml`.
     pub kubernetes: Option<String>,
     /// A folder with official binaries. If it has the programs of a group, they are used instead of building them.
@@ -43,26 +48,30 @@ pub struct ComponentSource {
     pub verify_reproducible: bool,
 }
 
+impl Default for ComponentSource {
+    fn default() -> Self {
+        Self { architecture: Architecture::HOST, kubernetes: None, official_binaries: None, verify_reproducible: false }
+    }
+}
+
 /// Builds the missing binaries and collects all files.
 ///
 /// # Errors
 /// A build failed, a program reports another version than its go.mod pins, or `official_binaries` has only some
 /// programs of a group.
 pub fn collect_components(cache: &Cache, source: &ComponentSource) -> Result<Components> {
-    let kubernetes = versions::select_kubernetes_version(source)?;
-    let mut components = Components { kubernetes, files: BTreeMap::new(), versions: BTreeMap::new() };
+    let (architecture, kubernetes) = (source.architecture, versions::select_kubernetes_version(cache, source)?);
+    let toolchain = Toolchain::ensure(cache, architecture)?;
+    let mut components = Components { architecture, kubernetes, files: BTreeMap::new(), versions: BTreeMap::new() };
     for group in COMPONENT_GROUPS {
         let (folder, expected) = match official::find_group_folder(source.official_binaries.as_deref(), group)? {
             Some(folder) => (folder, None),
             None => {
                 let pinned = build::read_pinned_version(group, &components.kubernetes)?;
-                (
-                    build::build_group(cache, group, &components.kubernetes, &pinned, source.verify_reproducible)?,
-                    Some(pinned),
-                )
+                (build::build_group(cache, group, &components.kubernetes, &pinned, source)?, Some(pinned))
             }
         };
-        let reported = query_group_version(group, &folder)?;
+        let reported = query_group_version(&toolchain, group, &folder)?;
         if let Some(expected) = expected.filter(|expected| *expected != reported) {
             bail!("{} reports version {reported}. Expected {expected}, as its go.mod pins", group.name);
         }
@@ -86,9 +95,10 @@ pub fn collect_components(cache: &Cache, source: &ComponentSource) -> Result<Com
 /// # Errors
 /// The build failed.
 pub fn build_component_group(cache: &Cache, source: &ComponentSource, group: &ComponentGroup) -> Result<()> {
-    let kubernetes = versions::select_kubernetes_version(source)?;
+    let kubernetes = versions::select_kubernetes_version(cache, source)?;
     if official::find_group_folder(source.official_binaries.as_deref(), group)?.is_none() {
-        build::build_group(cache, group, &kubernetes, &build::read_pinned_version(group, &kubernetes)?, false)?;
+        let source = ComponentSource { verify_reproducible: false, ..source.clone() };
+        build::build_group(cache, group, &kubernetes, &build::read_pinned_version(group, &kubernetes)?, &source)?;
     }
     Ok(())
 }
@@ -138,7 +148,13 @@ pub fn build_ec2_metadata_mock(cache: &Cache) -> Result<PathBuf> {
 
 fn build_with_default_kubernetes(cache: &Cache, group: &ComponentGroup) -> Result<PathBuf> {
     let kubernetes = find_kubernetes_version(None)?;
-    build::build_group(cache, group, &kubernetes, &build::read_pinned_version(group, &kubernetes)?, false)
+    build::build_group(
+        cache,
+        group,
+        &kubernetes,
+        &build::read_pinned_version(group, &kubernetes)?,
+        &ComponentSource::default(),
+    )
 }
 
 /// Returns the source tree of the default Kubernetes, which Go has downloaded.
@@ -167,18 +183,19 @@ pub fn vet_go_code(is_selected: impl Fn(&str) -> bool) -> Result<usize> {
         + build::vet_go_code(&[groups::CONFORMANCE_TESTS], &is_selected)?)
 }
 
-fn query_group_version(group: &ComponentGroup, folder: &Path) -> Result<String> {
+fn query_group_version(toolchain: &Toolchain, group: &ComponentGroup, folder: &Path) -> Result<String> {
     let (program, arguments) = group.version_command;
     // Official binaries are separate programs. The first argument of our multi-call binary is the program's name.
     let (name, arguments) = match arguments.split_first() {
         Some((first, rest)) if folder.join(first).is_file() => (*first, rest),
         _ => (program, arguments),
     };
-    query_program_version(&folder.join(name), arguments)
+    query_program_version(toolchain, &folder.join(name), arguments)
 }
 
-fn query_program_version(path: &Path, arguments: &[&str]) -> Result<String> {
-    let output = Command::new(path)
+fn query_program_version(toolchain: &Toolchain, path: &Path, arguments: &[&str]) -> Result<String> {
+    let output = toolchain
+        .run_program(path)
         .args(arguments)
         .env_clear()
         .output()

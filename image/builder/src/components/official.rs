@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 
 use super::groups::{COMPONENT_GROUPS, ComponentGroup};
+use crate::toolchain::Toolchain;
 
 /// Returns the folder of official binaries if it has all programs of the group, each under its own name. Returns
 /// `None` if it has none of them.
@@ -34,10 +35,10 @@ fn list_program_names(group: &ComponentGroup) -> Vec<&'static str> {
 }
 
 /// Returns the version of Kubernetes in `from`, if it has the programs.
-pub(super) fn query_kubernetes_version(from: Option<&Path>) -> Result<Option<String>> {
+pub(super) fn query_kubernetes_version(toolchain: &Toolchain, from: &Path) -> Result<Option<String>> {
     let Some(kube) = COMPONENT_GROUPS.iter().find(|group| group.name == "kube") else { return Ok(None) };
-    let Some(folder) = find_group_folder(from, kube)? else { return Ok(None) };
-    super::query_program_version(&folder.join("kubelet"), &["--version"]).map(Some)
+    let Some(folder) = find_group_folder(Some(from), kube)? else { return Ok(None) };
+    super::query_program_version(toolchain, &folder.join("kubelet"), &["--version"]).map(Some)
 }
 
 #[cfg(test)]
@@ -67,8 +68,9 @@ mod tests {
         assert_eq!(find_group_folder(Some(from.path()), find_group("kube")).unwrap().as_deref(), Some(from.path()));
         assert_eq!(find_group_folder(Some(from.path()), find_group("etcd")).unwrap(), None);
         assert_eq!(find_group_folder(None, find_group("kube")).unwrap(), None);
-        let bash = super::super::query_program_version(Path::new("/bin/bash"), &["--version"]).unwrap();
-        assert_eq!(query_kubernetes_version(Some(from.path())).unwrap(), Some(bash));
+        let bash =
+            super::super::query_program_version(&Toolchain::native(), Path::new("/bin/bash"), &["--version"]).unwrap();
+        assert_eq!(query_kubernetes_version(&Toolchain::native(), from.path()).unwrap(), Some(bash));
     }
 
     #[test]

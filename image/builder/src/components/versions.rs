@@ -8,7 +8,9 @@ use model::release::timestamp::Timestamp;
 use serde::Deserialize;
 
 use super::{ComponentSource, official};
+use crate::cache::Cache;
 use crate::find_repository_root;
+use crate::toolchain::Toolchain;
 
 /// A version of Kubernetes that can be built: an entry of `image/components/versions.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -54,8 +56,9 @@ pub(super) fn read_versions(components: &Path) -> Result<Vec<KubernetesVersion>>
 }
 
 /// Selects the version of Kubernetes. Official binaries decide it, if there are any. Otherwise `source` names it.
-pub(super) fn select_kubernetes_version(source: &ComponentSource) -> Result<KubernetesVersion> {
-    let Some(official_version) = official::query_kubernetes_version(source.official_binaries.as_deref())? else {
+pub(super) fn select_kubernetes_version(cache: &Cache, source: &ComponentSource) -> Result<KubernetesVersion> {
+    let query = |from| official::query_kubernetes_version(&Toolchain::ensure(cache, source.architecture)?, from);
+    let Some(official_version) = source.official_binaries.as_deref().map(query).transpose()?.flatten() else {
         return find_kubernetes_version(source.kubernetes.as_deref());
     };
     if let Some(requested) = source.kubernetes.as_ref().filter(|requested| **requested != official_version) {

@@ -1,4 +1,4 @@
-//! The published folder of one architecture. It only grows, and a reader finds every file that its index names.
+//! The published folder. It only grows, and a reader finds every file that its index names.
 //!
 //! New files are made in [`STAGING`]. They get their names first, then come the checksums and the install script, and
 //! the index last. So a run that is cut off has published nothing, and the next one replaces what it has left.
@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use model::architecture::Architecture;
 use model::release::channel::{
     ChannelDownload, ChannelEntry, ChannelIndex, INDEX_FILE, INDEX_SIGNATURE_FILE, MAX_INDEX_LENGTH,
 };
@@ -20,8 +21,8 @@ use crate::cache::{hash_file, remove_directory};
 use crate::release::read_clock;
 use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 
-/// The architecture as `uname -m` prints it. It names the folder, because neither index nor manifest has it.
-pub const ARCHITECTURE: &str = "x86_64";
+/// The folder of the channel. It has the files of arm64 too, because clusters and commands know it by this name.
+pub const CHANNEL_FOLDER: &str = "x86_64";
 /// An old index can hide newer releases for this long.
 const INDEX_LIFETIME_DAYS: u32 = 90;
 const STAGING: &str = ".incoming";
@@ -49,6 +50,14 @@ pub(super) struct ChannelFolder {
     _lock: Flock<File>,
 }
 
+/// Returns the format that the index has for the command of an architecture.
+pub(super) fn name_command_format(architecture: Architecture) -> &'static str {
+    match architecture {
+        Architecture::Amd64 => "command",
+        Architecture::Arm64 => "command-arm64",
+    }
+}
+
 /// Reads the index in a folder, also an expired one. Returns `None` if the folder has none.
 pub(crate) fn read_index(folder: &Path, keys: &ReleaseKeys) -> Result<Option<ChannelIndex>> {
     let verify = |index: &Path| {
@@ -69,9 +78,9 @@ pub(crate) fn read_index(folder: &Path, keys: &ReleaseKeys) -> Result<Option<Cha
 }
 
 impl ChannelFolder {
-    /// Opens or creates the architecture's folder in `root`.
+    /// Opens or creates the channel's folder in `root`.
     pub(super) fn open(root: &Path, store: SigningKeyStore) -> Result<Self> {
-        let path = root.join(ARCHITECTURE);
+        let path = root.join(CHANNEL_FOLDER);
         if !path.exists() {
             let created =
                 fs::create_dir_all(&path).and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)));
@@ -163,13 +172,20 @@ impl ChannelFolder {
     }
 
     fn render_install_script(&self, channel: Option<&str>) -> Result<Option<String>> {
-        let commands = self.index.downloads.iter().filter(|download| download.format == "command");
-        let (Some(channel), Some(command)) = (channel, commands.max_by_key(|download| download.release)) else {
+        let Some(channel) = channel else {
             let path = self.path.join(INSTALL_SCRIPT);
             return Ok(path.exists().then(|| fs::read_to_string(path)).transpose()?);
         };
-        let script = include_str!("install.sh").replace("{url}", &format!("{channel}/{}", command.name));
-        Ok(Some(script.replace("{sha256}", &command.sha256.to_string()).replace("{architecture}", ARCHITECTURE)))
+        let mut script = include_str!("install.sh").to_owned();
+        for architecture in Architecture::ALL {
+            let commands = self.index.downloads.iter().filter(|it| it.format == name_command_format(architecture));
+            let command = commands.max_by_key(|download| download.release);
+            let (url, sha256) =
+                command.map(|it| (format!("{channel}/{}", it.name), it.sha256.to_string())).unwrap_or_default();
+            script = script.replace(&format!("{{{architecture}-url}}"), &url);
+            script = script.replace(&format!("{{{architecture}-sha256}}"), &sha256);
+        }
+        Ok(Some(script))
     }
 
     fn render_checksums(&self, texts: &[(&str, String)]) -> String {
@@ -220,7 +236,7 @@ mod tests {
         }
 
         fn locate(&self, name: &str) -> PathBuf {
-            self.root.path().join(ARCHITECTURE).join(name)
+            self.root.path().join(CHANNEL_FOLDER).join(name)
         }
 
         fn stage_build(&self, build: u32) -> Result<ChannelFolder> {
@@ -229,9 +245,10 @@ mod tests {
             let manifest = model::release::ReleaseManifest { build, version, ..sample::manifest() }.to_bytes()?;
             let release = sample::build_file(&manifest, &self.store.sign(SigningKeyName::A, &manifest, "")?);
             let command = format!("#!/bin/sh\necho kubeboot {build}\n").into_bytes();
-            for (name, format, bytes) in
-                [(format!("{build}.release"), "release", release), (format!("k-{build}"), "command", command)]
-            {
+            for (name, format, bytes) in [
+                (format!("{build}.release"), "release", release),
+                (format!("k-{build}"), name_command_format(Architecture::HOST), command),
+            ] {
                 fs::write(folder.stage(&name)?, bytes)?;
                 folder.add_file(&name, format, &Subject { release: version, image: None })?;
             }

@@ -9,8 +9,12 @@ fail() {
 }
 
 install_kubeboot() {
-  url='{url}'
-  [ "$(uname -sm)" = 'Linux {architecture}' ] || fail "this is the command for Linux {architecture}, not for $(uname -sm)."
+  case $(uname -sm) in
+    'Linux x86_64') url='{amd64-url}' sha256='{amd64-sha256}' ;;
+    'Linux aarch64') url='{arm64-url}' sha256='{arm64-sha256}' ;;
+    *) url='' ;;
+  esac
+  [ -n "$url" ] || fail "this channel has no command for $(uname -sm)."
   if [ "$(id -u)" = 0 ]; then usual=/usr/local/bin; else usual=$HOME/.local/bin; fi
   folder=${KUBEBOOT_INSTALL_DIR:-$usual}
   { mkdir -p "$folder" && download=$(mktemp "$folder/.kubeboot.XXXXXX"); } ||
@@ -22,7 +26,7 @@ install_kubeboot() {
   else
     wget --quiet --tries=4 --timeout=30 --output-document="$download" "$url"
   fi || fail "$url can't be downloaded. Fix: check the network, and that curl or wget is installed."
-  [ "$(sha256sum <"$download")" = '{sha256}  -' ] ||
+  [ "$(sha256sum <"$download")" = "$sha256  -" ] ||
     fail "$url is not the file that was published. Fix: try again; if that fails too, tell the distributor."
   chmod 755 "$download"
   sync "$download"

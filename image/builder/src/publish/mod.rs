@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-pub use folder::ARCHITECTURE;
+pub use folder::CHANNEL_FOLDER;
 pub(crate) use folder::read_index;
-use folder::{ChannelFolder, Subject};
+use folder::{ChannelFolder, Subject, name_command_format};
 use model::disk_image::{DiskFormat, InstallerFormat, Platform, format_value};
 use model::release::distributor::Distributor;
 use model::release::{ReleaseKeys, TargetVersion, read_release};
@@ -21,7 +21,7 @@ use crate::installer::write_installer;
 use crate::os_upgrade::pack_os_image;
 use crate::parallel::build_programs;
 use crate::progress::Progress;
-use crate::release::{FactoryRelease, ReleaseInputs, prepare_factory_release};
+use crate::release::{FactoryRelease, ReleaseInputs, name_release, prepare_factory_release};
 use crate::sbom::{DebianPackages, write_sbom};
 use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 use crate::tools_tree::ToolsTree;
@@ -56,13 +56,14 @@ pub fn publish(cache: &Cache, publication: &Publication, progress: &mut Progress
     store.check_signer(inputs.signing_key, &inputs.revoked_keys)?;
     let mut folder = ChannelFolder::open(&publication.folder, store)?;
     build_programs(cache, inputs, true)?;
-    let (release, tools) = (prepare_factory_release(cache, inputs)?, ToolsTree::ensure(cache)?);
-    let channel = format!("{}/{ARCHITECTURE}", publication.url);
+    let architecture = inputs.source.architecture;
+    let (release, tools) = (prepare_factory_release(cache, inputs)?, ToolsTree::ensure_for(cache, architecture)?);
+    let channel = format!("{}/{CHANNEL_FOLDER}", publication.url);
     add_release(&mut folder, &release, &channel)?;
     progress.finish_step(&format!("release {}", release.manifest.version));
     for options in &publication.images {
-        let (version, platform) = (TargetVersion::OsImage(options.version), format_value(options.platform));
-        if folder.index.files.iter().any(|it| it.version == version && it.platform.as_ref() == Some(&platform)) {
+        let (version, platform) = (TargetVersion::OsImage(options.version), options.name_platform());
+        if folder.index.list_all_files().any(|it| it.version == version && it.platform.as_ref() == Some(&platform)) {
             eprintln!(
                 "       {version} for {platform} is published, and stays as it is. For a new one, raise --os-version"
             );
@@ -85,8 +86,8 @@ pub fn publish(cache: &Cache, publication: &Publication, progress: &mut Progress
 /// There is no key, or no index that it can verify.
 pub fn renew_index(cache: &Cache, folder: &Path, key: SigningKeyName) -> Result<()> {
     ensure!(
-        folder.join(ARCHITECTURE).is_dir(),
-        "{} has no folder {ARCHITECTURE}. Fix: publish with --url",
+        folder.join(CHANNEL_FOLDER).is_dir(),
+        "{} has no folder {CHANNEL_FOLDER}. Fix: publish with --url",
         folder.display()
     );
     commit_folder(ChannelFolder::open(folder, SigningKeyStore::open_existing(cache)?)?, key, None)
@@ -94,15 +95,17 @@ pub fn renew_index(cache: &Cache, folder: &Path, key: SigningKeyName) -> Result<
 
 fn commit_folder(folder: ChannelFolder, key: SigningKeyName, channel: Option<&str>) -> Result<()> {
     let (added, expires) = folder.commit(key, channel)?;
-    added.iter().for_each(|name| println!("added {ARCHITECTURE}/{name}"));
+    added.iter().for_each(|name| println!("added {CHANNEL_FOLDER}/{name}"));
     println!("The index lasts until {expires}. Before then, publish again or run: ./image/publish FOLDER --renew");
     Ok(())
 }
 
 fn add_release(folder: &mut ChannelFolder, release: &FactoryRelease, channel: &str) -> Result<()> {
-    let version = release.manifest.version;
+    let (version, architecture) = (release.manifest.version, release.manifest.architecture);
     let digest = read_release(&mut fs::File::open(&release.path)?, &ReleaseKeys::parse(&release.keys)?)?.digest;
-    if let Some(published) = folder.index.files.iter().find(|entry| entry.version == TargetVersion::Release(version)) {
+    if let Some(published) =
+        folder.index.list_files(architecture).iter().find(|entry| entry.version == TargetVersion::Release(version))
+    {
         ensure!(
             published.digest == digest,
             "{version} is published with other contents, and is never replaced. Fix: raise --build"
@@ -110,7 +113,7 @@ fn add_release(folder: &mut ChannelFolder, release: &FactoryRelease, channel: &s
         eprintln!("       {version} is published, and stays as it is, with the address and the keys in its command");
         return Ok(());
     }
-    let (subject, base) = (Subject { release: version, image: None }, format!("kubeboot-{version}"));
+    let (subject, base) = (Subject { release: version, image: None }, name_release(version, architecture));
     let (name, command, notices) = (format!("{base}.release"), format!("{base}-linux"), format!("{base}.notices.txt"));
     fs::copy(&release.path, folder.stage(&name)?).with_context(|| format!("Cannot write {name}"))?;
     folder.stage(&format!("{name}.cdx.json"))?;
@@ -124,7 +127,12 @@ fn add_release(folder: &mut ChannelFolder, release: &FactoryRelease, channel: &s
     let program = [fs::read(&release.kubeboot)?, appendix.context("The URL and the keys are too long")?].concat();
     fs::write(folder.stage(&command)?, program).with_context(|| format!("Cannot write {command}"))?;
     fs::copy(&release.notices, folder.stage(&notices)?).with_context(|| format!("Cannot write {notices}"))?;
-    let files = [(format!("{name}.cdx.json"), "sbom"), (name, "release"), (command, "command"), (notices, "notices")];
+    let files = [
+        (format!("{name}.cdx.json"), "sbom"),
+        (name, "release"),
+        (command, name_command_format(architecture)),
+        (notices, "notices"),
+    ];
     files.iter().try_for_each(|(name, format)| folder.add_file(name, format, &subject))
 }
 
@@ -159,9 +167,15 @@ impl ImageFiles<'_> {
         add("release.cdx.json", "sbom", &|_| Ok(()))?;
         add("sources.txt", "sources", &|path| Ok(fs::write(path, self.list_sources()?)?))?;
         let is_metal = options.platform == Platform::Metal;
-        for (format, ending) in VM_FORMATS.into_iter().filter(|(format, _)| !is_metal || *format == DiskFormat::Zst) {
+        let is_offered = |(format, _): &(DiskFormat, &str)| match format {
+            DiskFormat::Zst => true,
+            DiskFormat::Ova => !is_metal && options.architecture.is_amd64(),
+            _ => !is_metal,
+        };
+        let kubeboot = self.release.ensure_native_kubeboot(cache)?;
+        for (format, ending) in VM_FORMATS.into_iter().filter(is_offered) {
             let write = |path: &Path| {
-                export_disk(cache, tools, &self.release.kubeboot, &image.disk(), (format, format.default_size()), path)
+                export_disk(cache, tools, &kubeboot, &image.disk(), (format, format.default_size()), path)
             };
             add(ending, &format_value(format), &write)?;
         }

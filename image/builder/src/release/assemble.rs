@@ -205,6 +205,7 @@ fn build_erofs_image(tree: &ReleaseTree, path: &Path, created: Timestamp, compre
     tree.write(&folder)?;
     let mut mkfs = Command::new("mkfs.erofs");
     mkfs.arg(compression)
+        .args(host::choose_erofs_block_option()?)
         .args(&MKFS_OPTIONS[1..])
         .arg(FILE_SYSTEM_UUID)
         .arg(format!("-T{}", created.unix()))

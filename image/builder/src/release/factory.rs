@@ -7,18 +7,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use model::architecture::Architecture;
 use model::release::signature::SignatureError;
 use model::release::verity::BlockVerifier;
 use model::release::{ReleaseKeys, ReleaseManifest, ReleaseReadError, VerifiedRelease, read_release};
 
 use super::notices::{NOTICES_PATH, PACKAGES_PATH};
-use super::{OS_LEVELS, ReleaseInputs, assemble, build_release};
+use super::{ReleaseInputs, assemble, build_release, choose_os_levels};
 use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::command::{capture_output, run_command};
 use crate::components::collect_components;
-use crate::kubeboot_binary::build_kubeboot;
+use crate::kubeboot_binary::{BuildProfile, build_kubeboot, build_kubeboot_for};
 use crate::sbom::Package;
 use crate::signing_keys::SigningKeyStore;
+use crate::toolchain::Toolchain;
 
 /// A release that somebody has built and signed.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -49,6 +51,19 @@ pub struct FactoryRelease {
     pub keys: String,
 }
 
+impl FactoryRelease {
+    /// Returns a kubeboot that runs on this computer. For a release of the other architecture, it compiles one.
+    ///
+    /// # Errors
+    /// It does not compile.
+    pub fn ensure_native_kubeboot(&self, cache: &Cache) -> Result<PathBuf> {
+        match self.manifest.architecture == Architecture::HOST {
+            true => Ok(self.kubeboot.clone()),
+            false => build_kubeboot(cache, BuildProfile::Quick),
+        }
+    }
+}
+
 /// Builds the release, or opens the finished one.
 ///
 /// # Errors
@@ -60,7 +75,8 @@ pub fn prepare_factory_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<
         let keys = store.public_keys()?
             + "\n"
             + &inputs.finished.trust_keys.as_ref().map(read).transpose()?.unwrap_or_default();
-        return open_finished_release(cache, file, &keys).with_context(|| format!("Cannot use {}", file.display()));
+        return open_finished_release(cache, file, &keys, inputs.source.architecture)
+            .with_context(|| format!("Cannot use {}", file.display()));
     }
     let (release, keys) = (build_release(cache, inputs)?, store.list_unrevoked_keys(&inputs.revoked_keys)?);
     // An image that does not trust its own release would never become a node.
@@ -68,7 +84,7 @@ pub fn prepare_factory_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<
         .context("The image would not run its own release. Fix: choose a --key that is not revoked")?;
     let kubectl = collect_components(cache, &inputs.source)?.files.remove("bin/kubectl");
     Ok(FactoryRelease {
-        kubeboot: build_kubeboot(cache, inputs.profile)?,
+        kubeboot: build_kubeboot_for(cache, inputs.profile, inputs.source.architecture)?,
         kubectl: std::path::absolute(kubectl.context("The release has no kubectl")?)?,
         packages: read_packages(&release.notices)?,
         notices: release.notices.join(NOTICES_PATH),
@@ -78,7 +94,7 @@ pub fn prepare_factory_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<
     })
 }
 
-fn open_finished_release(cache: &Cache, file: &Path, keys: &str) -> Result<FactoryRelease> {
+fn open_finished_release(cache: &Cache, file: &Path, keys: &str, architecture: Architecture) -> Result<FactoryRelease> {
     let trusted = ReleaseKeys::parse(keys).context("--trust-keys")?;
     let release = read_release(&mut File::open(file)?, &trusted).map_err(|error| match error {
         ReleaseReadError::Signature(SignatureError::UnknownKey { .. }) => anyhow::anyhow!(
@@ -93,6 +109,7 @@ fn open_finished_release(cache: &Cache, file: &Path, keys: &str) -> Result<Facto
         "it is an OS image. Fix: give a release, such as kubeboot-{}.release",
         manifest.version
     );
+    ensure!(manifest.architecture == architecture, "it is for {0}. Fix: add --arch {0}", manifest.architecture);
     let remaining = trusted.into_keys().into_iter().filter(|key| !manifest.revoked_keys.contains(&key.id()));
     let keys: BTreeSet<String> = remaining.map(|key| String::from(key) + "\n").collect();
     assemble::install_erofs_utils()?;
@@ -106,11 +123,12 @@ fn open_finished_release(cache: &Cache, file: &Path, keys: &str) -> Result<Facto
         run_command(extract.arg(format!("--extract={}", folder.join("files").display())).arg(&copy), "unpack it")
     })?;
     let (files, version) = (folder.join("files"), env!("CARGO_PKG_VERSION"));
-    let found = capture_output(Command::new(files.join("bin/kubeboot")).arg("version"), "run its kubeboot")?;
+    let mut kubeboot = Toolchain::ensure(cache, architecture)?.run_program(&files.join("bin/kubeboot"));
+    let found = capture_output(kubeboot.arg("version"), "run its kubeboot")?;
     // The units of an image call commands that only the kubeboot of their own version has.
     ensure!(
         found.trim() == format!("kubeboot {version}")
-            && (manifest.os.min..=manifest.os.max).contains(&OS_LEVELS.max)
+            && (manifest.os.min..=manifest.os.max).contains(&choose_os_levels(architecture).max)
             && files.join(PACKAGES_PATH).exists(),
         "it has {}, and was built from other sources than this checkout of {version}. Fix: check out the version that \
          it was built from",

@@ -16,6 +16,7 @@ use anyhow::{Context, Result, ensure};
 use assemble::{ReleaseTree, UnsignedRelease};
 pub use channel::write_channel_index;
 pub use factory::{FactoryRelease, FinishedRelease, prepare_factory_release, read_packages};
+use model::architecture::Architecture;
 use model::release::ReleaseVersion;
 use model::release::manifest::{FORMAT, OsLevelRange, ReleaseManifest};
 use model::release::signature::KeyId;
@@ -25,12 +26,12 @@ pub use size_table::render_size_table;
 
 use crate::cache::{Cache, CacheKey, EntryCheck, hash_file};
 use crate::components::{ComponentSource, Components, collect_components};
-use crate::kubeboot_binary::{BuildProfile, build_kubeboot, verify_reproducible_build};
+use crate::kubeboot_binary::{BuildProfile, build_kubeboot_for, verify_reproducible_build};
 use crate::signing_keys::{SigningKeyName, SigningKeyStore};
 
-/// The OS interface levels that releases of this source tree run on. A change to `image/mkosi` raises them if it
-/// would affect an older release.
-pub const OS_LEVELS: OsLevelRange = OsLevelRange { min: 3, max: 3 };
+/// The OS interface levels that releases of this source tree run on, for amd64. A change to `image/mkosi` raises them
+/// if it would affect an older release.
+const OS_LEVELS: OsLevelRange = OsLevelRange { min: 3, max: 3 };
 /// The APIs that each minor version of Kubernetes removes, from its release notes.
 const REMOVED_APIS: [(&str, &str); 1] = [("1.37", "scheduling.k8s.io/v1alpha2")];
 /// The last minor version for which [`REMOVED_APIS`] is complete.
@@ -98,7 +99,7 @@ impl Default for ReleaseInputs {
 /// A finished release.
 #[derive(Debug)]
 pub struct Release {
-    /// The release file: `kubeboot-<kubernetes>-<build>.release`.
+    /// The release file: `kubeboot-<kubernetes>-<build>.release`, with `-arm64` for that architecture.
     pub path: PathBuf,
     /// The signed manifest.
     pub manifest: ReleaseManifest,
@@ -106,6 +107,18 @@ pub struct Release {
     pub file_sizes: Vec<(String, u64)>,
     /// A folder with its notices and its list of packages, at their paths in the release.
     pub notices: PathBuf,
+}
+
+/// Returns the levels of the OS images that an architecture's release runs on.
+pub(crate) fn choose_os_levels(architecture: Architecture) -> OsLevelRange {
+    let [min, max] = [OS_LEVELS.min, OS_LEVELS.max].map(|level| architecture.translate_os_level(level));
+    OsLevelRange { min, max }
+}
+
+/// Returns the name of a release's files without their endings.
+pub(crate) fn name_release(version: impl std::fmt::Display, architecture: Architecture) -> String {
+    let ending = if architecture.is_amd64() { String::new() } else { format!("-{architecture}") };
+    format!("kubeboot-{version}{ending}")
 }
 
 /// Builds a release, or takes it from the cache.
@@ -120,14 +133,15 @@ pub fn build_release(cache: &Cache, inputs: &ReleaseInputs) -> Result<Release> {
         .files
         .extend([notices::NOTICES_PATH, notices::PACKAGES_PATH].map(|path| (path.to_owned(), notices.join(path))));
     let keys = SigningKeyStore::open(cache)?;
-    let kubeboot = build_kubeboot(cache, inputs.profile)?;
-    if inputs.source.verify_reproducible {
-        verify_reproducible_build(cache, &kubeboot)?;
+    let ComponentSource { architecture, verify_reproducible, .. } = inputs.source;
+    let kubeboot = build_kubeboot_for(cache, inputs.profile, architecture)?;
+    if verify_reproducible {
+        verify_reproducible_build(cache, &kubeboot, architecture)?;
     }
-    let tree = ReleaseTree::new(&components, kubeboot, pause::build_archive(cache, inputs.source.verify_reproducible)?);
+    let tree = ReleaseTree::new(&components, kubeboot, pause::build_archive(cache, architecture, verify_reproducible)?);
     assemble::install_erofs_utils()?;
     let key = compute_cache_key(&components, inputs, &tree, &keys)?;
-    let name = format!("kubeboot-{}-{}.release", components.kubernetes.version, inputs.build);
+    let name = name_release(format!("{}-{}", components.kubernetes.version, inputs.build), architecture) + ".release";
     let folder = cache.get_or_create("releases", &key, EntryCheck::Content, |folder| {
         let (path, created) = (folder.join(&name), components.kubernetes.released);
         if inputs.profile == BuildProfile::Quick {
@@ -159,7 +173,7 @@ pub fn build_test_release(
     let mut components = collect_components(cache, &inputs.source)?;
     change_files(&mut components.files);
     let kubeboot = components.files.remove("bin/kubeboot").context("A release needs bin/kubeboot")?;
-    let tree = ReleaseTree::new(&components, kubeboot, pause::build_archive(cache, false)?);
+    let tree = ReleaseTree::new(&components, kubeboot, pause::build_archive(cache, components.architecture, false)?);
     let assembled = assemble::assemble_quickly(&tree, &path.with_extension("erofs"), components.kubernetes.released)?;
     sign_release(assembled, &components, inputs, keys, path)
 }
@@ -223,12 +237,13 @@ fn compute_cache_key(
         revoked_keys,
         removed_apis,
         signing_key: signer,
-        // Each profile has another kubeboot, which is in the tree.
-        profile: _,
+        profile,
         finished: _,
     } = inputs;
     let expires = expires.unwrap_or_else(|| choose_default_expiry(components.kubernetes.released, read_clock()));
     let mut key = CacheKey::builder("release 1")
+        .architecture(components.architecture)
+        .input("profile", format!("{profile:?}"))
         .input("inputs", format!("{build} {expires:?} {upgradable_from:?} {lowest_allowed:?} {OS_LEVELS:?}"))
         .input("signer", keys.derive_public_key(*signer)?)
         .input("upgrade", format!("{needs_reboot} {revoked_keys:?} {removed_apis:?} {REMOVED_APIS:?}"))
@@ -278,7 +293,7 @@ fn build_manifest(
     let created = kubernetes.released;
     let manifest = ReleaseManifest {
         format: FORMAT,
-        architecture: Default::default(),
+        architecture: components.architecture,
         kubernetes: kubernetes.version.clone(),
         build: inputs.build,
         version,
@@ -286,7 +301,7 @@ fn build_manifest(
         expires: inputs.expires.unwrap_or_else(|| choose_default_expiry(created, read_clock())),
         upgradable_from: inputs.upgradable_from.unwrap_or_else(|| first_release(version.minor.saturating_sub(1))),
         lowest_allowed: inputs.lowest_allowed.unwrap_or_else(|| first_release(version.minor)),
-        os: OS_LEVELS,
+        os: choose_os_levels(components.architecture),
         erofs: assembled.describe_image(),
         verity: assembled.describe_hash_tree(),
         components: components.versions.clone(),

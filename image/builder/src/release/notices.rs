@@ -14,8 +14,8 @@ use crate::cache::{Cache, CacheKey, EntryCheck};
 use crate::command::capture_output;
 use crate::components::{Components, create_go_command};
 use crate::find_repository_root;
-use crate::kubeboot_binary::TARGET_TRIPLE;
 use crate::sbom::{Package, list_release_packages};
+use crate::toolchain::{Toolchain, name_rust_target};
 
 /// The paths in a release.
 pub const NOTICES_PATH: &str = "share/notices.txt";
@@ -45,12 +45,13 @@ kubeboot's own source builds every program again, also with another version of a
 /// modules whose source can't be downloaded.
 pub(super) fn build_notices(cache: &Cache, components: &Components, is_official: bool) -> Result<PathBuf> {
     let mut packages = list_release_packages(components)?;
-    let rust = capture_output(Command::new("rustc").arg("--version"), "read rustc's version")?;
+    let toolchain = Toolchain::ensure(cache, components.architecture)?;
+    let rust = capture_output(toolchain.rustc()?.arg("--version"), "read rustc's version")?;
     packages.insert(Package::new("cargo", "std", rust.split(' ').nth(1).unwrap_or_default()));
-    let libraries = list_c_libraries()?;
+    let libraries = list_c_libraries(&toolchain)?;
     let key = CacheKey::builder("notices 1").input("packages", format!("{packages:?} {libraries:?} {INTRODUCTION}"));
-    cache.get_or_create("notices", &key.finish(), EntryCheck::Content, |folder| {
-        let (mut parts, crates) = (libraries.clone(), locate_crates()?);
+    cache.get_or_create("notices", &key.architecture(components.architecture).finish(), EntryCheck::Content, |folder| {
+        let (mut parts, crates) = (libraries.clone(), locate_crates(&name_rust_target(components.architecture))?);
         for package in &packages {
             let source = match package.kind.as_str() {
                 "golang" => {
@@ -66,29 +67,29 @@ pub(super) fn build_notices(cache: &Cache, components: &Components, is_official:
     })
 }
 
-fn list_c_libraries() -> Result<BTreeMap<Package, Vec<PathBuf>>> {
+fn list_c_libraries(toolchain: &Toolchain) -> Result<BTreeMap<Package, Vec<PathBuf>>> {
     // It fails for a package that is not installed, which then is in no program, and lists the others.
-    let mut query = Command::new("dpkg-query");
+    let mut query = toolchain.command("dpkg-query");
     let output = query
         .args(["--show", "--showformat=${Package} ${source:Package} ${source:Version}\n"])
-        .args(C_LIBRARIES)
+        .args(C_LIBRARIES.map(|name| toolchain.name_library_package(name)))
         .output();
     let text = String::from_utf8_lossy(&output.context("Cannot list the C libraries")?.stdout).into_owned();
     let describe = |line: &str| {
         let [name, source, version] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
-        let licences = COMMON_LICENCES.map(|name| format!("/usr/share/common-licenses/{name}"));
-        let files = [format!("/usr/share/doc/{name}/copyright")].into_iter().chain(licences).map(PathBuf::from);
+        let licences = COMMON_LICENCES.map(|name| format!("usr/share/common-licenses/{name}"));
+        let files =
+            [format!("usr/share/doc/{name}/copyright")].into_iter().chain(licences).map(|it| toolchain.root().join(it));
         Some((Package::new("deb", source, version), files.filter(|file| file.is_file()).collect()))
     };
     Ok(text.lines().filter_map(describe).collect())
 }
 
 /// Returns the folder of each crate that comes from a registry.
-fn locate_crates() -> Result<BTreeMap<Package, PathBuf>> {
+fn locate_crates(target: &str) -> Result<BTreeMap<Package, PathBuf>> {
     let mut cargo = Command::new("cargo");
     cargo.current_dir(find_repository_root()).args(["metadata", "--quiet", "--locked", "--format-version=1"]);
-    let metadata: Value =
-        capture_output(cargo.args(["--filter-platform", TARGET_TRIPLE]), "locate the crates")?.parse()?;
+    let metadata: Value = capture_output(cargo.args(["--filter-platform", target]), "locate the crates")?.parse()?;
     let locate = |it: &Value| {
         let package = Package::new("cargo", it["name"].as_str()?, it["version"].as_str()?);
         Some((

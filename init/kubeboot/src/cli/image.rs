@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use model::architecture::Architecture;
 use model::disk_image::user_data::prepare_credential;
 use model::disk_image::{DiskFormat, DiskSize, InstallerFormat, Platform, format_value};
 use model::exit::{CommandError, Exit};
 use model::release::ReleaseKeys;
 use model::release::distributor::parse_folder_url;
+use model::release::target::parse_variant;
 use model::sources::SecretBytes;
 use serde_json::json;
 
@@ -80,8 +82,14 @@ pub(super) struct SourceArgs {
     /// Take this version of the OS image [default: the newest]
     #[arg(long, value_name = "NUMBER")]
     pub(super) os_version: Option<u32>,
+    /// Architecture of the machines [default: this computer's]
+    #[arg(long, value_enum)]
+    arch: Option<Architecture>,
+    /// Take the image of this variant
+    #[arg(long, value_name = "NAME", value_parser = parse_variant)]
+    variant: Option<String>,
     /// Take this file instead of a download: a disk as raw or zst
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["channel", "keys", "os_version"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["channel", "keys", "os_version", "variant"])]
     pub(super) image: Option<PathBuf>,
 }
 
@@ -95,6 +103,14 @@ fn build_format_parser() -> impl TypedValueParser<Value = Conversion> {
 }
 
 impl SourceArgs {
+    pub(super) fn architecture(&self) -> Architecture {
+        self.arch.unwrap_or(Architecture::HOST)
+    }
+
+    pub(super) fn name_platform(&self, platform: Platform) -> String {
+        platform.format_name(self.architecture(), self.variant.as_deref())
+    }
+
     pub(super) fn open_channel(&self, summary: &str) -> Result<ImageChannel, CommandError> {
         let distributor = read_distributor();
         let named = self.channel.clone().or_else(|| read_variable(CHANNEL_VARIABLE));
@@ -129,6 +145,9 @@ pub fn run(args: &Args) -> Exit {
 impl GetArgs {
     fn choose_conversion(&self) -> Result<Conversion, CommandError> {
         let (reason, fix) = match (self.format, self.size) {
+            (Conversion::Disk(DiskFormat::Ova, _), _) if !self.source.architecture().is_amd64() => {
+                ("an OVA describes a machine of amd64", "add --arch amd64, or take --format vmdk.")
+            }
             (Conversion::Disk(format, default), size) => return Ok(Conversion::Disk(format, size.or(default))),
             (_, Some(_)) => ("an installer is no disk, so it has no size", "leave out --size."),
             _ if self.platform == Some(Platform::Vm) => ("only bare metal has an installer", "leave out --platform."),
@@ -171,7 +190,11 @@ fn get_image(args: &GetArgs) -> Result<(), CommandError> {
         let channel = args.source.open_channel(SUMMARY)?;
         let usual = if matches!(conversion, Conversion::Installer(_)) { Platform::Metal } else { Platform::Vm };
         let find = |format: String| {
-            channel.find_image(&format, &format_value(args.platform.unwrap_or(usual)), args.source.os_version)
+            channel.find_image(
+                &format,
+                &args.source.name_platform(args.platform.unwrap_or(usual)),
+                args.source.os_version,
+            )
         };
         let download = match conversion {
             Conversion::Disk(format, size) => find(format_value(DiskFormat::Zst)).map(|disk| {

@@ -70,7 +70,9 @@ impl FetchError {
             FetchError::Expired { .. } => {
                 (Exit::Rejected, "check this computer's clock. If it is right, ask the distributor to renew the index.")
             }
-            FetchError::NotOffered { .. } => (Exit::BadInput, "choose one of them."),
+            FetchError::NotOffered { .. } => {
+                (Exit::BadInput, "choose one of them, with --os-version, --platform, --arch or --variant.")
+            }
             FetchError::Cut { .. } => (Exit::Failure, "run the command again. It continues the download."),
             FetchError::Cache(_) => (Exit::Failure, "make room there, or name another folder in XDG_CACHE_HOME."),
         };

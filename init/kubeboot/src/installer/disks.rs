@@ -5,7 +5,9 @@ use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use model::architecture::Architecture;
 use model::disk::ESP_LABEL;
+use model::install::payload::list_boot_loader_copies;
 use model::install::{DiskContents, DiskProbe, InstallDisk, judge_probe, parse_block_devices};
 
 use crate::machine::mounts;
@@ -15,8 +17,6 @@ use crate::sys::error::{Context, ErrorCause, HostError};
 use crate::sys::root::SystemRoot;
 use crate::sys::{clock, files, process, wait};
 
-/// The file that the installer writes last. Firmware starts it without a boot option.
-pub(super) const BOOT_LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
 /// The file on the ESP with the values of `install.reinstall`, one on each line.
 pub(super) const TAG_FILE: &str = "loader/kubeboot-installation";
 pub(super) const TOOL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -119,7 +119,9 @@ fn read_esp(esp: &Path) -> Result<DiskContents, HostError> {
             _ => Ok(bytes),
         }
     };
-    if read(BOOT_LOADER)?.is_empty() {
+    // The installer writes this file last. A disk that comes from a machine of another architecture has data too.
+    let [amd64, arm64] = Architecture::ALL.map(|architecture| read(&list_boot_loader_copies(architecture)[1]));
+    if amd64?.is_empty() && arm64?.is_empty() {
         return Ok(DiskContents::Unfinished);
     }
     let tags = String::from_utf8(read(TAG_FILE)?).map_err(|error| HostError::unexpected(error).context(TAG_FILE))?;
@@ -158,7 +160,9 @@ mod tests {
         let (esp, tag_file) = (folder.path(), folder.path().join(TAG_FILE));
         assert_eq!(read_esp(esp).unwrap(), DiskContents::Unfinished);
         fs::create_dir_all(esp.join("EFI/BOOT")).unwrap();
-        fs::write(esp.join(BOOT_LOADER), "MZ").unwrap();
+        fs::write(esp.join("EFI/BOOT/BOOTAA64.EFI"), "MZ").unwrap();
+        assert_eq!(read_esp(esp).unwrap(), DiskContents::Installed { tags: Vec::new() });
+        fs::rename(esp.join("EFI/BOOT/BOOTAA64.EFI"), esp.join("EFI/BOOT/BOOTX64.EFI")).unwrap();
         assert_eq!(read_esp(esp).unwrap(), DiskContents::Installed { tags: Vec::new() });
         fs::create_dir_all(&tag_file).unwrap();
         assert!(read_esp(esp).unwrap_err().to_string().contains(TAG_FILE));

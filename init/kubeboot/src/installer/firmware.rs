@@ -1,9 +1,11 @@
 //! Makes the firmware start the installed system, also if the installer's medium comes first in its boot order.
 
+use model::architecture::Architecture;
 use model::console_text::ErrorReport;
 use model::disk::ESP_LABEL;
 use model::install::InstallDisk;
 use model::install::boot_options::{find_boot_option, has_next_option};
+use model::install::payload::list_boot_loader_copies;
 
 use crate::installer::disks::TOOL_TIMEOUT;
 use crate::sys::error::HostError;
@@ -21,8 +23,9 @@ pub(super) fn choose_next_boot(disk: &InstallDisk) -> Result<(), HostError> {
     let esp = disk.find_partition(ESP_LABEL).ok_or_else(|| HostError::unexpected("the disk has no ESP"))?;
     let mut listing = run_efibootmgr(&[])?;
     if find_boot_option(&listing, &esp.uuid).is_none() {
-        let (number, loader) = (esp.number.to_string(), r"\EFI\systemd\systemd-bootx64.efi");
-        let place = ["--disk", &disk.path, "--part", &number, "--loader", loader];
+        let [path, _] = list_boot_loader_copies(Architecture::HOST);
+        let (number, loader) = (esp.number.to_string(), format!("/{path}").replace('/', "\\"));
+        let place = ["--disk", &disk.path, "--part", &number, "--loader", &loader];
         listing = run_efibootmgr(&[&["--create", "--label", OPTION_NAME], &place[..]].concat())?;
     }
     let option = find_boot_option(&listing, &esp.uuid);

@@ -9,15 +9,18 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use model::architecture::Architecture;
 use model::console_text::{self, ErrorReport};
 use model::disk::encryption::format_recovery_key;
 use model::disk::{ESP_LABEL, VAR_LABEL};
-use model::install::payload::{BOOT_LOADER_PATH, DEFINITIONS_PATH, ESP_FOLDER, PCR_KEY_PATH, PayloadFile};
+use model::install::payload::{
+    DEFINITIONS_PATH, ESP_FOLDER, PCR_KEY_PATH, PayloadFile, list_boot_loader_copies, locate_boot_loader,
+};
 use model::install::{DiskPartition, InstallDisk, InstallTarget, list_tags};
 use model::paths;
 use model::timeline::StepOutcome;
 
-use crate::installer::disks::{self, BOOT_LOADER, MountedEsp, TAG_FILE, TOOL_TIMEOUT};
+use crate::installer::disks::{self, MountedEsp, TAG_FILE, TOOL_TIMEOUT};
 use crate::installer::encryption::{check_encryption, check_kept_var};
 use crate::installer::failure::{report_unchanged, report_unfinished};
 use crate::installer::payload::{Payload, verify_copy};
@@ -166,7 +169,8 @@ fn fill_esp(root: &SystemRoot, payload: &Payload, device: &str, tags: &str) -> R
     let arguments: Vec<&str> = fixed.into_iter().chain(own.iter().map(String::as_str)).collect();
     process::run_program("bootctl", &arguments, TOOL_TIMEOUT)?;
     flush()?;
-    let (source, loader) = (root.path(BOOT_LOADER_PATH), esp.0.join(BOOT_LOADER));
-    let verified = PayloadFile::describe(BOOT_LOADER, &fs::read(&source)?);
+    let [_, name] = list_boot_loader_copies(Architecture::HOST);
+    let (source, loader) = (root.path(&locate_boot_loader(Architecture::HOST)), esp.0.join(&name));
+    let verified = PayloadFile::describe(&name, &fs::read(&source)?);
     verify_copy(&verified, &source, &loader).inspect_err(|_| _ = files::remove_file(&loader))
 }

@@ -94,6 +94,9 @@ fn fill_folder(cluster: &mut ClusterFolder, parts: &ClusterParts<'_>) -> Result<
 fn extract_kernel(cluster: &mut ClusterFolder, is_direct: bool) -> Result<(), HostError> {
     let program =
         read_kernel_image(&File::options().read(true).write(true).open(cluster.machine(0).0.join(qemu::DISK))?)?;
+    if let Some(found) = pe::find_architecture(&program).filter(|found| *found != cluster.record.architecture) {
+        return Err(HostError::unexpected(format!("the image is for {found}, and needs --arch {found}")));
+    }
     let find = |name| {
         pe::find_section(&program, name).ok_or_else(|| HostError::unexpected(format!("its kernel has no {name}")))
     };

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use model::architecture::Architecture;
 use model::local_cluster::firmware::{FlashImage, pair_code_with_variables, parse_descriptor};
 use model::local_cluster::qemu::{self, Accelerator};
 
@@ -19,17 +20,18 @@ use crate::sys::{files, wait};
 /// Names libfaketime where no distribution has it.
 const FAKETIME_VARIABLE: &str = "KUBEBOOT_FAKETIME_LIBRARY";
 /// The folders of libraries in Debian, Fedora and Arch Linux.
-const LIBRARY_FOLDERS: [&str; 3] = ["/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib"];
+const LIBRARY_FOLDERS: [&str; 4] =
+    ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
 
 /// Checks that QEMU starts.
-pub fn check_qemu() -> Result<(), HostError> {
-    Ok(run_program(qemu::PROGRAM, &["--version"], PROCESS_TIMEOUT).map(drop)?)
+pub fn check_qemu(architecture: Architecture) -> Result<(), HostError> {
+    Ok(run_program(&qemu::name_program(architecture), &["--version"], PROCESS_TIMEOUT).map(drop)?)
 }
 
 /// Returns the firmware that the user has named, by its descriptor or its code, or else the distribution's.
-pub fn find_firmware(named: Option<&Path>) -> Result<[FlashImage; 2], HostError> {
+pub fn find_firmware(named: Option<&Path>, architecture: Architecture) -> Result<[FlashImage; 2], HostError> {
     let is_installed = |images: &[FlashImage; 2]| images.iter().all(|image| image.file.is_file());
-    let read = |path: &Path| parse_descriptor(&fs::read(path).ok()?).filter(is_installed);
+    let read = |path: &Path| parse_descriptor(&fs::read(path).ok()?, architecture).filter(is_installed);
     if let Some(path) = named {
         let is_descriptor = path.extension().is_some_and(|end| end == "json");
         let images =
@@ -39,7 +41,8 @@ pub fn find_firmware(named: Option<&Path>) -> Result<[FlashImage; 2], HostError>
         return images.ok_or_else(|| HostError::unexpected(expected)).context(path.display());
     }
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let programs = std::env::split_paths(&search_path).find(|folder| folder.join(qemu::PROGRAM).exists());
+    let programs =
+        std::env::split_paths(&search_path).find(|folder| folder.join(qemu::name_program(architecture)).exists());
     let mut folders = vec![PathBuf::from("/usr/share")];
     folders.extend(programs.map(|folder| folder.with_file_name("share")));
     folders.push("/etc".into());
@@ -49,14 +52,20 @@ pub fn find_firmware(named: Option<&Path>) -> Result<[FlashImage; 2], HostError>
         folders.iter().flat_map(|folder| files::list_directory(&folder.join("qemu/firmware")).unwrap_or_default());
     let by_name: BTreeMap<_, _> = paths.filter_map(|path| Some((path.file_name()?.to_owned(), path))).collect();
     let found = by_name.values().find_map(|path| read(path));
-    found.ok_or_else(|| HostError::unexpected("/usr/share/qemu/firmware describes no UEFI firmware for x86-64"))
+    found.ok_or_else(|| {
+        HostError::unexpected(format!("/usr/share/qemu/firmware describes no UEFI firmware for {architecture}"))
+    })
 }
 
-/// Returns KVM if `kernel` starts with it, and otherwise says why the processors are emulated. The device file proves
-/// nothing: on some hosts it can be opened, but guests hang.
-pub(super) fn choose_accelerator(folder: &Path) -> Accelerator {
+/// Returns this computer's accelerator if the kernel starts with it, and otherwise says why the processors are emulated.
+/// The device file proves nothing: on some hosts it can be opened, but guests hang.
+pub(super) fn choose_accelerator(folder: &Path, architecture: Architecture) -> Accelerator {
+    let is_mac = cfg!(target_os = "macos");
+    let own = if is_mac { Accelerator::Hvf } else { Accelerator::Kvm };
     let reason = match File::options().read(true).write(true).open("/dev/kvm") {
-        Ok(_) if cfg!(target_arch = "x86_64") && starts_under_kvm(folder) => return Accelerator::Kvm,
+        _ if architecture != Architecture::HOST => "this computer has another architecture",
+        device if (is_mac || device.is_ok()) && starts_under(own, folder) => return own,
+        _ if is_mac => "no kernel starts with Apple's hypervisor",
         Ok(_) => "no kernel starts with this computer's KVM",
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             "you may not use /dev/kvm (to change that: sudo usermod -aG kvm $USER, and log in again)"
@@ -67,10 +76,11 @@ pub(super) fn choose_accelerator(folder: &Path) -> Accelerator {
     Accelerator::Tcg
 }
 
-fn starts_under_kvm(folder: &Path) -> bool {
-    let (mut command, log) = (Command::new(qemu::PROGRAM), "kvm-probe.log");
+fn starts_under(accelerator: Accelerator, folder: &Path) -> bool {
+    let (mut command, log) = (Command::new(qemu::name_program(Architecture::HOST)), "kvm-probe.log");
     let _ = fs::remove_file(folder.join(log));
-    command.args(qemu::KVM_PROBE_ARGUMENTS).args(["-kernel", qemu::KERNEL, "-serial", &format!("file:{log}")]);
+    command.args(qemu::list_probe_arguments(Architecture::HOST, accelerator));
+    command.args(["-kernel", qemu::KERNEL, "-serial", &format!("file:{log}")]);
     let command = command.current_dir(folder).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let Ok(mut probe) = command.spawn() else { return false };
     let has_ended = || probe.try_wait().ok().flatten().ok_or(());

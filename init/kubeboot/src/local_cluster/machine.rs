@@ -95,12 +95,16 @@ impl MachineFolder {
     }
 
     /// Starts QEMU, and waits until its monitor answers. The report begins anew.
-    pub(super) fn start(&self, arguments: &[String], slow_clock: Option<&SlowClock>) -> Result<(), HostError> {
+    pub(super) fn start(
+        &self,
+        program: &str,
+        arguments: &[String],
+        slow_clock: Option<&SlowClock>,
+    ) -> Result<(), HostError> {
         [qemu::REPORT, TERMINAL].iter().try_for_each(|name| files::remove_file(&self.0.join(name)))?;
-        let mut command = Command::new(qemu::PROGRAM);
+        let mut command = Command::new(program);
         command.args(arguments).envs(slow_clock.into_iter().flat_map(|it| it.list_variables(clock::unix_seconds())));
-        let mut process =
-            start_detached(&mut command, &self.0, LOG).context(format!("can't start {}", qemu::PROGRAM))?;
+        let mut process = start_detached(&mut command, &self.0, LOG).context(format!("can't start {program}"))?;
         let devices =
             wait::wait_until("QEMU's monitor", PROCESS_TIMEOUT, POLL_INTERVAL, || match process.try_wait()? {
                 Some(status) => {

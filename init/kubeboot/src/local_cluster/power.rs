@@ -31,14 +31,18 @@ impl ClusterFolder {
         for index in stopped {
             let arguments = qemu::list_arguments(&self.record, index, &conditions);
             self.machine(index)
-                .start(&arguments, conditions.slow_clock.as_ref())
+                .start(&qemu::name_program(self.record.architecture), &arguments, conditions.slow_clock.as_ref())
                 .context(&self.record.machines[index].name)?;
         }
         Ok(())
     }
 
     fn choose_conditions(&self) -> StartConditions {
-        let accelerator = self.record.hardware.accel.unwrap_or_else(|| host::choose_accelerator(&self.path));
+        let accelerator = self
+            .record
+            .hardware
+            .accel
+            .unwrap_or_else(|| host::choose_accelerator(&self.path, self.record.architecture));
         if !self.record.needs_slow_clock(accelerator, std::thread::available_parallelism().map_or(1, usize::from)) {
             return StartConditions { accelerator, slow_clock: None };
         }

@@ -2,6 +2,9 @@
 
 use std::str::FromStr;
 
+use crate::architecture::Architecture;
+use crate::release::target::PlatformName;
+
 /// The kind of machine that the image is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Platform {
@@ -9,6 +12,13 @@ pub enum Platform {
     Vm,
     /// Bare metal: with microcode and firmware; it also boots from RAID controllers, USB and eMMC.
     Metal,
+}
+
+impl Platform {
+    /// Returns the name that an image and a channel's index have for it.
+    pub fn format_name(self, architecture: Architecture, variant: Option<&str>) -> String {
+        PlatformName { kind: &format_value(self), architecture, variant }.to_string()
+    }
 }
 
 /// How a machine gets the installer.

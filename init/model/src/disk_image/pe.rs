@@ -1,6 +1,19 @@
 //! Reads sections of a PE program, for example of a unified kernel image (UAPI group, "Unified Kernel Image";
 //! Microsoft, "PE Format").
 
+use crate::architecture::Architecture;
+
+/// Returns `None` for a program of another architecture, or one that is not a PE program.
+#[must_use]
+pub fn find_architecture(program: &[u8]) -> Option<Architecture> {
+    let header = usize::try_from(read_u32(program, 0x3c)?).ok()?;
+    match program.get(header..header.checked_add(6)?)? {
+        b"PE\0\0\x64\x86" => Some(Architecture::Amd64),
+        b"PE\0\0\x64\xaa" => Some(Architecture::Arm64),
+        _ => None,
+    }
+}
+
 /// Returns the section `name` without the padding that aligns it in the file. Returns `None` if the program has
 /// no such section or is not a PE program.
 #[must_use]
@@ -62,13 +75,23 @@ mod tests {
         assert_eq!(find_section(&build_program(), ".linux"), None);
     }
 
+    #[test]
+    fn header_names_the_architecture() {
+        let find = |machine: u16| {
+            let mut bytes = build_program();
+            bytes[0x44..0x46].copy_from_slice(&machine.to_le_bytes());
+            find_architecture(&bytes)
+        };
+        assert_eq!([0x8664, 0xaa64, 0x5064].map(find), [Some(Architecture::Amd64), Some(Architecture::Arm64), None]);
+    }
+
     proptest! {
         #[test]
         fn damaged_programs_never_panic(offset in 0usize..0x200, value: u8, length in 0usize..0x200) {
             let mut bytes = build_program();
             bytes[offset] = value;
             bytes.truncate(length);
-            let _ = find_section(&bytes, ".cmdline");
+            let _ = (find_section(&bytes, ".cmdline"), find_architecture(&bytes));
         }
     }
 }

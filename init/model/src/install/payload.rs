@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::architecture::Architecture;
 use crate::release::manifest::Digest;
 
 /// The start of the label of an installer's ISO 9660 file system.
@@ -14,10 +15,20 @@ pub const DEFINITIONS_PATH: &str = "/usr/lib/kubeboot/repart.d";
 pub const FOLDER: &str = "/payload";
 /// The folder in [`FOLDER`] with the files of the ESP.
 pub const ESP_FOLDER: &str = "esp";
-/// The boot loader, where bootctl(1) looks for it.
-pub const BOOT_LOADER_PATH: &str = "/usr/lib/systemd/boot/efi/systemd-bootx64.efi";
 /// The public key of the image's PCR policy. An unsigned image has none.
 pub const PCR_KEY_PATH: &str = "/usr/lib/kubeboot/tpm2-pcr-public-key.pem";
+
+/// Returns the path of the boot loader at which bootctl(1) looks for it.
+pub fn locate_boot_loader(architecture: Architecture) -> String {
+    format!("/usr/lib/systemd/boot/efi/systemd-boot{}.efi", architecture.efi_name())
+}
+
+/// Returns the paths on the ESP of the two copies that bootctl writes. Firmware starts the second one without a boot
+/// option.
+pub fn list_boot_loader_copies(architecture: Architecture) -> [String; 2] {
+    let name = architecture.efi_name();
+    [format!("EFI/systemd/systemd-boot{name}.efi"), format!("EFI/BOOT/BOOT{}.EFI", name.to_uppercase())]
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PayloadManifest {

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
+use crate::architecture::Architecture;
+
 /// Firmware with these features starts only signed programs, or needs another machine.
 const UNUSABLE_FEATURES: [&str; 4] = ["enrolled-keys", "requires-smm", "host-uefi-vars", "intel-tdx"];
 
@@ -16,16 +18,20 @@ pub struct FlashImage {
 }
 
 /// Returns the code and the template of the variables, if the descriptor is that of firmware that boots the image.
-pub fn parse_descriptor(bytes: &[u8]) -> Option<[FlashImage; 2]> {
+pub fn parse_descriptor(bytes: &[u8], architecture: Architecture) -> Option<[FlashImage; 2]> {
     let descriptor: Value = serde_json::from_slice(bytes).ok()?;
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let has_q35 = |target: &Value| {
-        let is_q35 = |machine: &Value| machine.as_str().is_some_and(|name| name.starts_with("pc-q35-"));
-        target["architecture"] == "x86_64" && list(&target["machines"]).iter().any(is_q35)
+    let prefix = match architecture {
+        Architecture::Amd64 => "pc-q35-",
+        Architecture::Arm64 => "virt-",
+    };
+    let has_machine = |target: &Value| {
+        let is_used = |machine: &Value| machine.as_str().is_some_and(|name| name.starts_with(prefix));
+        target["architecture"] == architecture.machine_name() && list(&target["machines"]).iter().any(is_used)
     };
     let mapping = &descriptor["mapping"];
     let is_usable = list(&descriptor["interface-types"]).contains(&"uefi".into())
-        && list(&descriptor["targets"]).iter().any(has_q35)
+        && list(&descriptor["targets"]).iter().any(has_machine)
         && !list(&descriptor["features"]).iter().any(|feature| UNUSABLE_FEATURES.iter().any(|it| feature == it))
         && mapping["device"] == "flash";
     let read_image = |image: &Value| {
@@ -63,7 +69,7 @@ mod tests {
                 "features": [],
             });
             *descriptor.pointer_mut(pointer).unwrap() = value;
-            parse_descriptor(descriptor.to_string().as_bytes())
+            parse_descriptor(descriptor.to_string().as_bytes(), Architecture::Amd64)
         };
         assert_eq!(parse("/features", json!(["acpi-s3", "amd-sev"])), pair_code_with_variables("/a/CODE.fd".into()));
         for (pointer, value) in [
@@ -76,6 +82,9 @@ mod tests {
         ] {
             assert_eq!(parse(pointer, value), None, "{pointer}");
         }
-        assert_eq!([parse_descriptor(b""), pair_code_with_variables("/a/OVMF.fd".into())], [None, None]);
+        assert_eq!(
+            [parse_descriptor(b"", Architecture::Arm64), pair_code_with_variables("/a/OVMF.fd".into())],
+            [None, None]
+        );
     }
 }

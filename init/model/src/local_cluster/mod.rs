@@ -14,17 +14,21 @@ pub use parameters::{ClusterShape, MachineParameters, PlannedCluster};
 use qemu::Accelerator;
 use serde::{Deserialize, Serialize};
 
+use crate::architecture::Architecture;
 use crate::contexts::ClusterContext;
 use crate::newer_data::{ReadError, parse_json};
 
 pub const RECORD_FILE: &str = "cluster.json";
-const FORMAT: u32 = 1;
+/// Format 2 adds the architecture. A cluster of amd64 keeps format 1, so that an earlier kubeboot can start it.
+const FORMAT: u32 = 2;
 
 /// What is stored about a cluster. It has no secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LocalCluster {
     pub format: u32,
+    #[serde(default, skip_serializing_if = "Architecture::is_amd64")]
+    pub architecture: Architecture,
     /// The founder first.
     pub machines: Vec<LocalMachine>,
     pub hardware: VirtualHardware,
@@ -71,10 +75,10 @@ pub struct VirtualHardware {
     /// Processors of each machine
     #[arg(long, default_value_t = 2, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub cpus: u32,
-    /// QEMU's model of the processor, such as `max` [default: the host's, or x86-64-v2 if it is emulated]
+    /// QEMU's model of the processor, such as `max` [default: the host's; emulated, x86-64-v2 or cortex-a72]
     #[arg(long, value_name = "MODEL")]
     pub cpu_model: Option<String>,
-    /// QEMU's accelerator [default: KVM if it works, otherwise emulation]
+    /// QEMU's accelerator [default: the host's if it works, otherwise emulation]
     #[arg(long, value_name = "KIND")]
     pub accel: Option<Accelerator>,
     /// Keep real time also if the emulated machines take all processors of this computer
@@ -92,7 +96,7 @@ pub struct StartConditions {
 
 impl LocalCluster {
     /// Describes a cluster that has never started.
-    pub fn new(plan: &PlannedCluster, hardware: VirtualHardware) -> Self {
+    pub fn new(plan: &PlannedCluster, hardware: VirtualHardware, architecture: Architecture) -> Self {
         let describe = |machine: &MachineParameters| LocalMachine {
             name: machine.name.clone(),
             is_control_plane: machine.is_control_plane,
@@ -102,7 +106,8 @@ impl LocalCluster {
             api_port: 0,
         };
         LocalCluster {
-            format: FORMAT,
+            format: if architecture.is_amd64() { 1 } else { FORMAT },
+            architecture,
             machines: plan.machines.iter().map(describe).collect(),
             hardware,
             firmware_formats: Default::default(),
@@ -196,8 +201,18 @@ mod tests {
     #[test]
     fn record_of_format_1_is_read_and_written_unchanged() {
         assert_eq!(serde_json::json!(parse_sample()), FORMAT_1.parse::<serde_json::Value>().unwrap());
-        assert!(matches!(LocalCluster::parse(br#"{"format":2}"#), Err(ReadError::Newer(_))));
+        assert!(matches!(LocalCluster::parse(br#"{"format":3}"#), Err(ReadError::Newer(_))));
         assert!(LocalCluster::parse(FORMAT_1.replace("worker-1", "../x").as_bytes()).is_err());
+    }
+
+    #[test]
+    fn record_of_format_2_names_its_architecture_and_starts_that_machine() {
+        let text = FORMAT_1.replace(r#""format":1"#, r#""format":2,"architecture":"arm64""#);
+        let cluster = LocalCluster::parse(text.as_bytes()).unwrap();
+        assert_eq!(serde_json::json!(cluster), text.parse::<serde_json::Value>().unwrap());
+        let line = qemu::list_arguments(&cluster, 0, cluster.last_start.as_ref().unwrap()).join(" ");
+        let parts = ["-machine virt,", "-cpu cortex-a72", "-serial chardev:console", "kubeboot.report=ttyS0"];
+        assert!(parts.iter().all(|part| line.contains(part)) && !line.contains("isa-"), "{line}");
     }
 
     #[test]

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::architecture::Architecture;
 use crate::local_cluster::{LocalCluster, StartConditions, network};
 use crate::{kubernetes, ports};
-
-pub const PROGRAM: &str = "qemu-system-x86_64";
 
 /// The files in a machine's folder.
 pub const DISK: &str = "disk.raw";
@@ -30,24 +29,6 @@ pub const INITRD: &str = "initrd";
 /// The last message of a kernel without a root file system.
 pub const MISSING_ROOT_MESSAGE: &str = "Unable to mount root fs";
 pub const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// With these arguments, and with `-kernel` and `-serial`, a kernel under KVM prints [`MISSING_ROOT_MESSAGE`] and ends.
-pub const KVM_PROBE_ARGUMENTS: [&str; 15] = [
-    "-nodefaults",
-    "-no-user-config",
-    "-machine",
-    "q35",
-    "-accel",
-    "kvm",
-    "-cpu",
-    "host",
-    "-m",
-    "256",
-    "-display",
-    "none",
-    "-no-reboot",
-    "-append",
-    "console=ttyS0 panic=-1",
-];
 /// Go's runtime sleeps for 20 µs at a time, and each switch between processes empties the emulator's caches. With
 /// the first parameter, sleepers wake together at the next tick. The second skips a test of the timer that a busy host
 /// makes fail. The third trades protection against speculation for speed: these machines are for trials.
@@ -56,6 +37,30 @@ pub const EMULATION_KERNEL_PARAMETER: &str = "highres=off no_timer_check mitigat
 /// offered, but emulated, those are slower than plain code.
 const EMULATED_PROCESSOR: &str =
     "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+bmi1,+bmi2,+adx,+movbe,+rdrand,+fsgsbase,+x2apic";
+/// The model `max` authenticates pointers and has scalable vectors, both of which are slow to emulate.
+const EMULATED_ARM_PROCESSOR: &str = "cortex-a72";
+
+pub fn name_program(architecture: Architecture) -> String {
+    format!("qemu-system-{}", architecture.machine_name())
+}
+
+/// Returns the value of `-machine`, and the machine's names for its console and for the port of its events.
+fn describe_machine(architecture: Architecture) -> [&'static str; 3] {
+    match architecture {
+        Architecture::Amd64 => ["q35", "ttyS0", "ttyS1"],
+        Architecture::Arm64 => ["virt,gic-version=max", "ttyAMA0", "ttyS0"],
+    }
+}
+
+/// With these arguments, and with `-kernel` and `-serial`, a kernel prints [`MISSING_ROOT_MESSAGE`] and ends, if the
+/// accelerator works.
+pub fn list_probe_arguments(architecture: Architecture, accelerator: Accelerator) -> Vec<String> {
+    let ([machine, console, _], (name, processor)) =
+        (describe_machine(architecture), accelerator.choose_processor(architecture));
+    let line = format!("-nodefaults -no-user-config -machine {machine} -accel {name} -cpu {processor} -m 256");
+    let rest = ["-display", "none", "-no-reboot", "-append", &format!("console={console} panic=-1")];
+    line.split(' ').chain(rest).map(str::to_owned).collect()
+}
 
 /// What runs the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
@@ -63,16 +68,20 @@ const EMULATED_PROCESSOR: &str =
 pub enum Accelerator {
     /// The processor's own virtualization.
     Kvm,
+    /// The same on macOS.
+    Hvf,
     /// Emulation: some ten times slower.
     Tcg,
 }
 
 impl Accelerator {
     /// Returns the values of `-accel` and `-cpu`.
-    pub fn choose_processor(self) -> (&'static str, &'static str) {
-        match self {
-            Accelerator::Kvm => ("kvm", "host"),
-            Accelerator::Tcg => ("tcg,thread=multi", EMULATED_PROCESSOR),
+    pub fn choose_processor(self, architecture: Architecture) -> (&'static str, &'static str) {
+        match (self, architecture) {
+            (Accelerator::Kvm, _) => ("kvm", "host"),
+            (Accelerator::Hvf, _) => ("hvf", "host"),
+            (Accelerator::Tcg, Architecture::Amd64) => ("tcg,thread=multi", EMULATED_PROCESSOR),
+            (Accelerator::Tcg, Architecture::Arm64) => ("tcg,thread=multi", EMULATED_ARM_PROCESSOR),
         }
     }
 }
@@ -121,11 +130,17 @@ pub fn escape_commas(value: &str) -> String {
 
 /// Returns the arguments for the machine with this index.
 pub fn list_arguments(cluster: &LocalCluster, index: usize, conditions: &StartConditions) -> Vec<String> {
-    let (hardware, (accelerator, processor)) = (&cluster.hardware, conditions.accelerator.choose_processor());
+    let (hardware, architecture) = (&cluster.hardware, cluster.architecture);
+    let (accelerator, processor) = conditions.accelerator.choose_processor(architecture);
+    // The machine `virt` of QEMU 8.2 has only one serial port of its own.
+    let ((console_option, console), report) = match architecture {
+        Architecture::Amd64 => (("-device", "isa-serial,chardev=console,index=0"), "isa-serial,chardev=report,index=1"),
+        Architecture::Arm64 => (("-serial", "chardev:console"), "pci-serial,chardev=report"),
+    };
     let mut options = vec![
         ("-name", cluster.machines[index].name.clone()),
         ("-pidfile", PID_FILE.to_owned()),
-        ("-machine", "q35".to_owned()),
+        ("-machine", describe_machine(architecture)[0].to_owned()),
         ("-accel", accelerator.to_owned()),
         ("-cpu", hardware.cpu_model.clone().unwrap_or(processor.to_owned())),
         ("-smp", hardware.cpus.to_string()),
@@ -136,9 +151,9 @@ pub fn list_arguments(cluster: &LocalCluster, index: usize, conditions: &StartCo
         ("-device", "i6300esb".to_owned()),
         ("-action", "watchdog=reset".to_owned()),
         ("-chardev", format!("pty,id=console,logfile={CONSOLE_LOG},logappend=on")),
-        ("-device", "isa-serial,chardev=console,index=0".to_owned()),
+        (console_option, console.to_owned()),
         ("-chardev", format!("file,id=report,path={REPORT},append=on")),
-        ("-device", "isa-serial,chardev=report,index=1".to_owned()),
+        ("-device", report.to_owned()),
     ];
     options.extend(list_boot_options(cluster, index, conditions));
     options.extend(list_disk_options(cluster));
@@ -153,7 +168,8 @@ fn list_boot_options(
     conditions: &StartConditions,
 ) -> Vec<(&'static str, String)> {
     let machine = &cluster.machines[index];
-    let mut parameters = vec!["kubeboot.report=ttyS1"];
+    let report = format!("kubeboot.report={}", describe_machine(cluster.architecture)[2]);
+    let mut parameters = vec![report.as_str()];
     parameters.extend((conditions.accelerator == Accelerator::Tcg).then_some(EMULATION_KERNEL_PARAMETER));
     parameters.extend(conditions.slow_clock.as_ref().map(|_| SlowClock::KERNEL_PARAMETER));
     parameters.extend(machine.kernel_parameters.iter().map(String::as_str));

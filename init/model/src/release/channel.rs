@@ -35,7 +35,7 @@ pub struct ChannelIndex {
 pub struct ChannelDownload {
     /// The name of the file in the folder.
     pub name: String,
-    /// A format of `kubeboot image get`, or `release`, `upgrade`, `command`, `sbom`, `notices` or `sources`.
+    /// A format of `kubeboot image get`, or `release`, `upgrade`, `command`, `command-arm64`, `sbom`, `notices` or `sources`.
     pub format: String,
     /// The release, or the factory release of the OS image.
     pub release: ReleaseVersion,

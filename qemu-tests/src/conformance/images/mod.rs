@@ -212,7 +212,11 @@ fn build_layer(sources: &LayerSources, name: &str) -> Result<Vec<u8>> {
         "nonewprivs" => layer.copy_file("usr/local/bin/nnp", 0o6755, &program("nnp"))?,
         "sample-apiserver" => layer.copy_file("sample-apiserver", 0o755, &program("sample-apiserver"))?,
         "etcd" => layer.copy_file("usr/local/bin/etcd", 0o755, release_file("bin/etcd")?)?,
-        "pause" => layer.add_file("pause", 0o755, &build_pause(&Cache::open()?, false)?)?,
+        "pause" => layer.add_file(
+            "pause",
+            0o755,
+            &build_pause(&Cache::open()?, model::architecture::Architecture::HOST, false)?,
+        )?,
         other => anyhow::bail!("there is no layer {other}"),
     }
     Ok(layer.finish())

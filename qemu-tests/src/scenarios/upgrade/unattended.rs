@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::progress::Progress;
-use image_builder::publish::{ARCHITECTURE, Publication, publish};
+use image_builder::publish::{CHANNEL_FOLDER, Publication, publish};
 use image_builder::release::{ReleaseInputs, write_channel_index};
 use image_builder::signing_keys::SigningKeyName;
 use model::token::NodeRole;
@@ -27,7 +27,7 @@ pub(super) fn check_published_channel(env: &mut TestEnvironment) -> Result<()> {
         Publication { folder: server.folder.clone(), url: server.url.clone(), release, images: Vec::new() };
     publish(&Cache::open()?, &publication, &mut Progress::start())?;
     let cluster = &mut UpgradeCluster::start(env, &[])?;
-    cluster.run(&["upgrade", "configure", &format!("channel={}/{ARCHITECTURE}", server.url)], 0, &[])?;
+    cluster.run(&["upgrade", "configure", &format!("channel={}/{CHANNEL_FOLDER}", server.url)], 0, &[])?;
     cluster.upgrade_cluster("1.37", &["--wait"], 0, &["The upgrade to 1.37.2-2 has ended"]).map(drop)
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use model::architecture::Architecture;
 use model::console_text::ColorMode;
 use model::disk_image::{DiskFormat, DiskSize, Platform, format_value};
 use model::exit::{CommandError, Exit};
@@ -78,12 +79,21 @@ pub(super) fn create_and_start(name: &str, args: &Args, output: OutputFormat) ->
     let plan = args.plan_cluster(&access::describe_key(&key).map_err(failed)?.0)?;
     plan.warnings.iter().for_each(|warning| eprintln!("{}", format_warning(warning, ColorMode::Plain)));
     args.check_files()?;
-    let install = "install QEMU and its firmware. On Debian and Ubuntu: sudo apt-get install qemu-system-x86 ovmf";
-    let firmware = host::check_qemu()
-        .and_then(|()| (!args.direct).then(|| host::find_firmware(args.firmware.as_deref())).transpose())
+    let architecture = args.source.architecture();
+    let install = match architecture {
+        _ if cfg!(target_os = "macos") => "install QEMU: brew install qemu",
+        Architecture::Amd64 => {
+            "install QEMU and its firmware. On Debian and Ubuntu: sudo apt-get install qemu-system-x86 ovmf"
+        }
+        Architecture::Arm64 => {
+            "install QEMU and its firmware. On Debian and Ubuntu: sudo apt-get install qemu-system-arm qemu-efi-aarch64"
+        }
+    };
+    let firmware = host::check_qemu(architecture)
+        .and_then(|()| (!args.direct).then(|| host::find_firmware(args.firmware.as_deref(), architecture)).transpose())
         .map_err(|error| CommandError::new(Exit::Preflight, SUMMARY, error, install))?;
     let parts = ClusterParts {
-        record: LocalCluster::new(&plan, args.hardware.clone()),
+        record: LocalCluster::new(&plan, args.hardware.clone(), architecture),
         plan: &plan,
         key,
         image: args.open_image()?,
@@ -148,7 +158,7 @@ impl Args {
             return Ok(ImageSource { file, channel: None });
         }
         let channel = self.source.open_channel(SUMMARY)?;
-        let (format, platform) = (format_value(DiskFormat::Zst), format_value(Platform::Vm));
+        let (format, platform) = (format_value(DiskFormat::Zst), self.source.name_platform(Platform::Vm));
         let file = channel.find_image(&format, &platform, self.source.os_version).and_then(|it| channel.fetch_file(it));
         Ok(ImageSource { file: file.map_err(|error| error.into_command_error(SUMMARY))?, channel: Some(channel.url) })
     }
