@@ -170,7 +170,7 @@ fn fill_esp(root: &SystemRoot, payload: &Payload, device: &str, tags: &str) -> R
     process::run_program("bootctl", &arguments, TOOL_TIMEOUT)?;
     flush()?;
     let [_, name] = list_boot_loader_copies(Architecture::HOST);
-    let (source, loader) = (root.path(&locate_boot_loader(Architecture::HOST)), esp.0.join(&name));
+    let (source, loader) = (root.path(locate_boot_loader(Architecture::HOST)), esp.0.join(&name));
     let verified = PayloadFile::describe(&name, &fs::read(&source)?);
     verify_copy(&verified, &source, &loader).inspect_err(|_| _ = files::remove_file(&loader))
 }

@@ -80,10 +80,11 @@ impl UpgradeState {
 
     /// Lists the files that a control plane keeps for other nodes, even if it does not run them.
     pub fn list_needed_files(&self) -> BTreeSet<Digest> {
-        // The next upgrade may begin right after this one has ended.
-        let running = self.find_running_rollout().filter(|rollout| rollout.phase != RolloutPhase::RollingBack);
+        // The present rollout may go on after a failure or a finish, and the next may begin right after it has ended.
+        let present = self.rollout.iter().filter(|rollout| rollout.phase != RolloutPhase::RollingBack);
+        let present = present.flat_map(Rollout::list_files).filter(|file| !self.verdicts.contains_key(&file.digest));
         let targets = self.list_targets().into_iter().map(|(_, file)| file);
-        targets.chain(running.into_iter().flat_map(Rollout::list_files)).map(|file| file.digest).collect()
+        targets.chain(present).map(|file| file.digest).collect()
     }
 
     /// Makes room for the next rollout. What it replaces is kept too, for the case that it is rolled back.

@@ -48,6 +48,10 @@ impl RolloutFile {
         }
     }
 
+    pub(super) fn has_variant(&self, name: &str) -> bool {
+        self.manifest.os_image.as_ref().is_some_and(|it| PlatformName::parse(&it.platform).variant == Some(name))
+    }
+
     /// Lists the nodes that can pass the file on.
     pub(super) fn list_sources<'a>(&self, nodes: &'a [ClusterNode]) -> Vec<&'a ClusterNode> {
         let has_file = |node: &&ClusterNode| node.report.as_ref().is_some_and(|it| it.files.contains(&self.digest));
@@ -58,7 +62,16 @@ impl RolloutFile {
 /// Puts the file first that most of the nodes need which can't choose theirs.
 pub(super) fn sort_files(files: &mut [RolloutFile], nodes: &[ClusterNode]) {
     let older: Vec<_> = nodes.iter().filter_map(|node| node.report.as_ref()).filter(|it| !it.chooses_file).collect();
-    let count_older = |file: &RolloutFile| older.iter().filter(|report| file.is_for(&report.os_image.info)).count();
+    let count_older = |file: &RolloutFile| {
+        older
+            .iter()
+            .filter(|report| {
+                let has_image =
+                    file.manifest.os_image.as_ref().is_some_and(|it| it.version <= report.os_image.info.version);
+                file.is_for(&report.os_image.info) && !has_image
+            })
+            .count()
+    };
     files.sort_by_cached_key(|file| (Reverse(count_older(file)), file.target()));
 }
 
@@ -150,11 +163,7 @@ impl Rollout {
                 (targets.len() > MAX_FILES).then(|| format!("there are over {MAX_FILES} files. Fix: give fewer"))
             }
         };
-        let has_variant = |name: &&str| {
-            let mut images = self.list_files().filter_map(|file| file.manifest.os_image.as_ref());
-            images.any(|image| PlatformName::parse(&image.platform).variant == Some(*name))
-        };
-        let unknown = self.adopted_variant.as_deref().filter(|name| !has_variant(name));
+        let unknown = self.adopted_variant.as_deref().filter(|name| !self.list_files().any(|it| it.has_variant(name)));
         let unknown = unknown.map(|name| format!("no file has the variant {name}. Fix: add an OS image that has it"));
         self.list_files().find_map(find_problem).or(unknown).map(|reason| refuse("files", reason))
     }

@@ -107,10 +107,12 @@ pub fn build_rollout(inputs: &RolloutInputs, state: &UpgradeState, nodes: &[Clus
     let mut files: Vec<_> =
         given.iter().chain(same.into_iter().flat_map(Rollout::list_files).filter(is_kept)).cloned().collect();
     sort_files(&mut files, nodes);
+    let adopted =
+        same.and_then(|it| it.adopted_variant.clone()).filter(|name| files.iter().any(|it| it.has_variant(name)));
     Rollout {
         file: files.remove(0),
         further_files: files,
-        adopted_variant: inputs.adopted_variant.clone(),
+        adopted_variant: inputs.adopted_variant.clone().or(adopted),
         options: inputs.options,
         number: 0,
         phase: same.map_or(phase, |same| same.phase),
@@ -136,7 +138,7 @@ pub fn plan_rollout(
     let mut refusals = Vec::from_iter(rollout.check_files());
     refusals.extend(check_state(rollout, object));
     refusals.extend(list_reports(nodes).filter_map(|(name, report)| check_node(rollout, name, report)));
-    refusals.extend(whole.list_files().find_map(|file| check_os_image(&whole, file, nodes)));
+    refusals.extend(check_os_images(&whole, nodes));
     refusals.extend(check_older_control_planes(rollout, nodes));
     let silent = nodes.iter().find(|node| node.is_control_plane && node.report.is_none());
     if let Some(newer) = silent.and_then(|node| node.newer_report.as_ref()) {
@@ -224,7 +226,7 @@ fn list_notes(rollout: &Rollout, object: &UpgradeObject, nodes: &[ClusterNode]) 
     notes
 }
 
-/// Names the nodes that get a variant, and those that lose packages because the admin forces the upgrade.
+/// Names the nodes that get a variant, that lose packages in a forced upgrade, or that may lose some unseen.
 fn describe_image_changes(rollout: &Rollout, nodes: &[ClusterNode]) -> Vec<String> {
     let mut changes = BTreeMap::<String, Vec<String>>::new();
     for (node, _) in rollout.list_due_nodes(nodes) {
@@ -234,7 +236,9 @@ fn describe_image_changes(rollout: &Rollout, nodes: &[ClusterNode]) -> Vec<Strin
         let adoption =
             (image.platform != running.platform).then(|| format!("{} replaces {}", image.platform, running.platform));
         let loss = (!lost.is_empty()).then(|| format!("The upgrade REMOVES {}", lost.join(", ")));
-        for change in adoption.into_iter().chain(loss) {
+        let is_silent = node.report.as_ref().is_some_and(|report| !report.chooses_file);
+        let doubt = is_silent.then(|| "Until their release is upgraded, no plan sees added packages".to_owned());
+        for change in adoption.into_iter().chain(loss).chain(doubt) {
             changes.entry(change).or_default().push(node.name.clone());
         }
     }
@@ -275,29 +279,36 @@ fn check_state(rollout: &Rollout, object: &UpgradeObject) -> Vec<Refusal> {
 }
 
 /// Nodes that were installed from another build of the same version stop no upgrade of the others.
-fn check_os_image(rollout: &Rollout, file: &RolloutFile, nodes: &[ClusterNode]) -> Option<Refusal> {
-    let image = file.manifest.os_image.as_ref()?;
-    let running: Vec<_> = list_reports(nodes)
-        .map(|(_, report)| &report.os_image)
-        .filter(|it| rollout.find_file(&it.info).is_some_and(|own| own.digest == file.digest))
+fn check_os_images(rollout: &Rollout, nodes: &[ClusterNode]) -> Option<Refusal> {
+    let pairs: Vec<_> = list_reports(nodes)
+        .filter_map(|(_, report)| Some((&rollout.find_file(&report.os_image.info)?.manifest, &report.os_image)))
+        .filter_map(|(manifest, running)| Some((manifest, manifest.os_image.as_ref()?, running)))
         .collect();
-    if running.iter().all(|running| image.reuses_version_of(&running.info)) {
-        return check_os_image_fits(image, running.first()?);
+    if pairs.iter().all(|(_, image, running)| image.reuses_version_of(&running.info)) {
+        return pairs.first().and_then(|(_, image, running)| check_os_image_fits(image, running));
     }
-    running.iter().filter(|_| !rollout.options.force).find_map(|running| check_debug_image(&file.manifest, running))
+    pairs
+        .iter()
+        .filter(|_| !rollout.options.force)
+        .find_map(|(manifest, _, running)| check_debug_image(manifest, running))
 }
 
-/// A control plane of 0.1.0 would grant every other one a lease for the first file, and take no other for a success.
+/// A control plane of 0.1.0 leads a rollout as if it had only its first file. That harms no worker of a release's other
+/// architecture, because all control planes have left 0.1.0 when its turn comes.
 fn check_older_control_planes(rollout: &Rollout, nodes: &[ClusterNode]) -> Option<Refusal> {
     let list_control_planes = || list_reports(nodes).filter(|(_, report)| report.is_control_plane);
-    let (older, _) = list_control_planes().find(|(_, report)| !report.chooses_file && !rollout.is_os_image())?;
-    let has_other_file = list_control_planes()
-        .any(|(_, it)| rollout.find_file(&it.os_image.info).is_none_or(|file| file.digest != rollout.file.digest));
-    let reason = format!(
-        "the release of {older} knows no other architecture than amd64. Fix: first upgrade that machine alone: \
-         kubeboot --node {older} upgrade RELEASE"
-    );
-    has_other_file.then(|| refuse("version-skew", reason))
+    let (older, _) = list_control_planes().find(|(_, report)| !report.chooses_file)?;
+    let has_other_file = |report: &NodeReport| {
+        rollout.find_file(&report.os_image.info).is_none_or(|file| file.digest != rollout.file.digest)
+    };
+    let (is_refused, problem) = match rollout.is_os_image() {
+        true => {
+            (!rollout.further_files.is_empty() || rollout.adopted_variant.is_some(), "one OS image, and no variant")
+        }
+        false => (list_control_planes().any(|(_, report)| has_other_file(report)), "no other architecture than amd64"),
+    };
+    let fix = format!("first upgrade that machine alone: kubeboot --node {older} upgrade RELEASE");
+    is_refused.then(|| refuse("version-skew", format!("the release of {older} knows {problem}. Fix: {fix}")))
 }
 
 fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refusal> {

@@ -81,13 +81,14 @@ impl RolloutRequest {
             if !refusals.is_empty() {
                 return Err(refusals);
             }
+            let digests = Vec::from_iter(rollout.list_files().map(|file| file.digest));
             object.start_rollout(rollout, admin, clock::unix_seconds());
-            Ok(object.state.last_event_number())
+            Ok((object.state.last_event_number(), digests))
         })?;
-        if started.is_ok() {
-            staging::remove_unused_files(root, &Vec::from_iter(self.inputs.list_releases().map(|it| it.digest)))?;
+        if let Ok((_, digests)) = &started {
+            staging::remove_unused_files(root, digests)?;
         }
-        Ok(started)
+        Ok(started.map(|(number, _)| number))
     }
 }
 
@@ -109,11 +110,19 @@ pub fn open_sources<'a>(
     source: &ReleaseSource,
     adopted_variant: Option<&str>,
 ) -> Result<Vec<OpenSource<'a>>, HostError> {
-    let mut platforms = vec![releases::read_running_os_image(root)?.info.platform];
-    if matches!(source, ReleaseSource::Version(_)) {
-        let reports = store::list_nodes(&this_node.api_client(root)?, "")?.into_iter().filter_map(|node| node.report);
-        platforms.extend(BTreeSet::from_iter(reports.map(|report| report.os_image.info.platform)));
+    let mut platforms = Vec::new();
+    if let ReleaseSource::Version(wanted) = source {
+        let nodes = store::list_nodes(&this_node.api_client(root)?, "")?;
+        let reports: Vec<_> = nodes.into_iter().filter_map(|node| node.report).collect();
+        // A control plane of 0.1.0 can lead the rollout of only one OS image.
+        if !wanted.starts_with("os") || reports.iter().all(|report| report.chooses_file || !report.is_control_plane) {
+            // The first platform decides the version, and must be the same on every control plane.
+            let sorted =
+                BTreeSet::from_iter(reports.into_iter().map(|it| (!it.is_control_plane, it.os_image.info.platform)));
+            platforms.extend(sorted.into_iter().map(|(_, platform)| platform));
+        }
     }
+    platforms.push(releases::read_running_os_image(root)?.info.platform);
     let adopt = |name: &String| {
         let own = PlatformName::parse(name);
         PlatformName { variant: own.variant.or(adopted_variant), ..own }.to_string()

@@ -60,7 +60,7 @@ fn image_goes_first_where_the_release_needs_it() {
     for (index, expected) in [(6, "a6 os-2, a6 1.37.2-3"), (2, "cp2 os-2, cp2 1.37.2-3")] {
         let mut cluster = Cluster::with_both([IMAGE, NEW]);
         // The image's own release runs on the old level too.
-        cluster.object.state.other_rollouts[0].manifest.os.min = 0;
+        cluster.object.state.other_rollouts[0].file.manifest.os.min = 0;
         cluster.replace_machine(index);
         cluster.report(index).os_image.info.level = 0;
         assert_eq!(cluster.catch_up(), expected);

@@ -157,6 +157,7 @@ fn verdict_is_about_the_file_of_the_node_that_failed() {
     cluster.answer(3, StepProgress::Condemned("it hangs".into()));
     assert_eq!(cluster.advance(), "");
     assert!(cluster.object.state.verdicts.keys().eq([&find_digest("arm64")]));
+    assert_eq!(cluster.object.state.list_needed_files(), [find_digest("amd64")].into());
     assert!(matches!(cluster.command(UpgradeCommand::Resume), Err(CommandRefusal::Condemned(..))));
     assert_eq!(cluster.list_rules("amd64 arm64"), ["condemned"]);
     cluster.start_files("amd64");
@@ -180,15 +181,21 @@ fn node_of_0_1_0_gets_only_the_first_file_and_only_if_that_is_its_own() {
     let plan = cluster.start_files("vm vm-arm64 metal");
     assert!(plan.contains("a3 is passed over: version-skew: its release can't choose"), "{plan}");
     assert_eq!(cluster.follow(9), "cp0:vm cp1:vm cp2:vm a4:metal a5:metal+a6:vm-arm64");
+    assert!(cluster.start_files("vm").contains("no plan sees added packages on a3."));
+    assert_eq!(cluster.follow(9), "a3:vm");
     cluster.start_files("arm64 amd64");
     assert_eq!(cluster.follow(9), "cp0:amd64 cp1:amd64 cp2:amd64 a3:amd64 a4:amd64+a5:amd64 a6:arm64");
 }
 
 #[test]
 fn control_plane_of_0_1_0_leads_no_release_for_another_control_planes_architecture() {
-    for (platforms, files, is_refused) in
-        [(MIXED, "amd64 arm64", true), (ARM_WORKERS, "arm64", true), (ARM_WORKERS, "amd64 arm64", false)]
-    {
+    for (platforms, files, is_refused) in [
+        (MIXED, "amd64 arm64", true),
+        (ARM_WORKERS, "arm64", true),
+        (ARM_WORKERS, "amd64 arm64", false),
+        (ARM_WORKERS, "vm vm-arm64", true),
+        (ARM_WORKERS, "vm", false),
+    ] {
         let mut cluster = Cluster::with_platforms(SAME_MINOR, platforms);
         cluster.report(1).chooses_file = false;
         assert_eq!(cluster.list_rules(files).contains(&"version-skew".to_owned()), is_refused, "{files}");
@@ -213,6 +220,7 @@ fn nodes_adopt_a_variant_only_if_the_admin_names_it() {
     assert_eq!(cluster.follow(9), "a4:vm-zfs");
     let plan = cluster.start_with(&adopt("zfs")).render();
     assert!(plan.contains("vm-zfs replaces vm on cp0, cp1, cp2, a3."), "{plan}");
+    cluster.start_files("vm-zfs");
     assert_eq!(cluster.follow(9), "cp0:vm-zfs cp1:vm-zfs cp2:vm-zfs a3:vm-zfs");
 }
 
