@@ -90,6 +90,7 @@ const EXPECTED_FINDINGS: &[ExpectedFinding] = &[
     expect_error("ports", MANY_PROBLEMS, "port 6443, which kube-apiserver needs, is in use by systemd (PID 1, "),
     expect_warning("name-servers", NO_NETWORK, "no name server is known"),
     expect_error("mtu", MANY_PROBLEMS, "network.mtu is 9000 bytes, but"),
+    expect_warning("boot-counting", FOREIGN_SYSTEM, "the firmware is U-Boot"),
 ];
 
 /// Waits until preflight has failed, and checks that the console shows the scenario's expected findings, each on
@@ -165,6 +166,11 @@ fn check_foreign_system(env: &mut TestEnvironment) -> Result<()> {
         "mount --bind /run/old /proc/sys/kernel/osrelease",
         "sh -c 'echo uninitialized >/etc/machine-id'",
         "truncate -s 9 /run/kubeboot/active-release.json",
+        // What systemd-boot leaves there under U-Boot, in UTF-16.
+        "mount -t tmpfs tmpfs /sys/firmware",
+        "mkdir -p /sys/firmware/efi/efivars",
+        r#"sh -c 'printf ....D.a.s._.U.-.B.o.o.t. | tr ._ "\\0 " >/run/firmware'"#,
+        "cp /run/firmware /sys/firmware/efi/efivars/LoaderFirmwareInfo-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f",
         "mount --bind /var /var",
         "mount -o remount,bind,ro /var",
     ]);
