@@ -26,6 +26,10 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     if let Ok(cluster) = LocalCluster::parse(data) {
         let _ = (cluster.build_context("key".into()), cluster.format_server_url());
     }
-    let _ = (firmware::parse_descriptor(data, Default::default()), Distributor::from_program_end(data), translate_url(&text));
+    let _ = (
+        firmware::parse_descriptor(data, Default::default()),
+        Distributor::from_program_end(data),
+        translate_url(&text),
+    );
     let _ = (SwitchTable::default().forward_frame(0, 3, data), model::disk_image::pe::find_section(data, ".linux"));
 });
