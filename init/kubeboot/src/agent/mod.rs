@@ -21,6 +21,7 @@ mod kubelet_restart;
 mod own_node;
 mod renewals;
 mod revocations;
+mod runtimes;
 mod schedule;
 mod screen;
 mod startup;

@@ -21,6 +21,8 @@ pub enum Change {
     Tokens,
     ControlPlanes,
     NodeCount,
+    /// The nodes that have further runtimes.
+    Runtimes,
     /// The revision of the cluster's settings that is rolled out.
     Revision,
     /// The wall clock was set.

@@ -58,6 +58,8 @@ pub(super) fn build_schedule(is_control_plane: bool, applied: &AppliedAddOns) ->
         agent.follow_var(&mut is_var_settled)?;
         agent.publish_bridge(&mut is_bridge_published)
     });
+    let mut has_labelled = false;
+    let runtimes = task("runtimes", RESYNC, &[], move |agent, _| agent.label_runtimes(&mut has_labelled));
     if !is_control_plane {
         let (mut has_asked, mut membership) = (false, FleetMembership::default());
         let record = task("record", RESYNC, &[ApiServers], move |agent, _| match agent.is_fleet_worker() {
@@ -65,7 +67,7 @@ pub(super) fn build_schedule(is_control_plane: bool, applied: &AppliedAddOns) ->
             false => agent.restore_record(&mut has_asked),
         });
         let keys = task("keys", LOCAL, &[], |agent, _| agent.reconcile_worker_keys());
-        return Schedule(vec![endpoints, keys, record, renewals, mesh, name_servers, policy_rules, own_node]);
+        return Schedule(vec![endpoints, keys, record, renewals, mesh, name_servers, policy_rules, own_node, runtimes]);
     }
     let mut fleets = FleetWatch::default();
     let (mut tried_dns_move, mut manifest_attempts) = (None, 0);
@@ -103,6 +105,8 @@ pub(super) fn build_schedule(is_control_plane: bool, applied: &AppliedAddOns) ->
         task("deferred add-ons", LOCAL, &[], |agent, _| Ok(agent.release_deferred_addons(applied))),
         policy_rules,
         own_node,
+        runtimes,
+        task("RuntimeClasses", RESYNC, &[Runtimes, Revision], |agent, _| agent.create_runtime_classes()),
     ])
 }
 
@@ -128,7 +132,7 @@ mod tests {
         let names = Vec::from_iter(build_schedule(false, &AppliedAddOns::default()).0.iter().map(|task| task.name));
         assert_eq!(
             names,
-            ["endpoints", "keys", "record", "renewals", "mesh", "name servers", "policy rules", "own node"]
+            ["endpoints", "keys", "record", "renewals", "mesh", "name servers", "policy rules", "own node", "runtimes"]
         );
     }
 

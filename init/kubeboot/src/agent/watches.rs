@@ -8,6 +8,7 @@ use std::time::Duration;
 use model::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH};
 use model::cluster_records::objects::{KIND_LABEL, REMOVAL_KIND, TOKEN_KIND};
 use model::kubernetes::addons::admission::{BINDINGS_PATH, POLICIES_PATH};
+use model::kubernetes::runtimes;
 use protocol::admin::objects::ADMIN_KIND;
 use tracing::info;
 
@@ -30,6 +31,7 @@ pub fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, Change)> {
     let records = |kinds: &[&str]| {
         WatchTarget::new(CONFIG_MAPS_PATH, format!("labelSelector={KIND_LABEL} in ({})", kinds.join(",")))
     };
+    let nodes_with_runtimes = WatchTarget::new(NODES_PATH, format!("labelSelector={}", runtimes::NODE_LABEL));
     vec![
         (WatchTarget::api_servers(), Change::ApiServers),
         (WatchTarget::new(POLICIES_PATH, ""), Change::AdmissionPolicies),
@@ -38,6 +40,7 @@ pub fn list_watches(is_control_plane: bool) -> Vec<(WatchTarget, Change)> {
         (records(&[TOKEN_KIND]), Change::Tokens),
         (WatchTarget::new(NODES_PATH, format!("labelSelector={CONTROL_PLANE_LABEL}")), Change::ControlPlanes),
         (WatchTarget { ignores_updates: true, ..WatchTarget::new(NODES_PATH, "") }, Change::NodeCount),
+        (WatchTarget { ignores_updates: true, ..nodes_with_runtimes }, Change::Runtimes),
     ]
 }
 

@@ -6,6 +6,7 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
+use crate::kubernetes::runtimes::render_runtime;
 use crate::kubernetes::{PAUSE_IMAGE, RenderContext, RenderedFile};
 use crate::no_proxy::list_direct_hosts;
 use crate::paths;
@@ -66,7 +67,9 @@ pub fn render_files(context: &RenderContext<'_>) -> Vec<RenderedFile> {
     // The URL of a proxy may contain a password.
     files.push(RenderedFile::private(format!("{directory}/containerd.env"), render_environment(context)));
     files.push(RenderedFile::new(BASE_SPEC, build_base_spec().to_string()));
-    files.push(RenderedFile::new(format!("{directory}/containerd.toml"), render_config(has_builtin_cni)));
+    let mut config = render_config(has_builtin_cni);
+    config.extend(context.settings.programs.runtimes.iter().map(|(name, program)| render_runtime(name, program)));
+    files.push(RenderedFile::new(format!("{directory}/containerd.toml"), config));
     files
 }
 
@@ -288,6 +291,25 @@ mod tests {
             .map(|file| format!("=== {} {:04o}\n{}", file.path, file.mode, file.contents))
             .collect();
         insta::assert_snapshot!(text);
+    }
+
+    #[test]
+    fn further_runtime_is_a_shim_or_takes_the_place_of_runc() {
+        let (mut settings, node) = (sample::settings(), sample::node());
+        let runtimes = [("kata", "containerd-shim-kata-qemu-v2"), ("nvidia", "nvidia-container-runtime")];
+        settings.programs.runtimes = runtimes.map(|(name, program)| (name.to_owned(), program.to_owned())).into();
+        let file = render_files(&sample::render_context(&settings, &node)).pop().unwrap();
+        let config: Value = toml::from_str(&file.contents).unwrap();
+        let runtimes = &config["plugins"]["io.containerd.cri.v1.runtime"]["containerd"]["runtimes"];
+        let mut nvidia = runtimes["runc"].clone();
+        nvidia["options"]["BinaryName"] = json!("nvidia-container-runtime");
+        assert_eq!(runtimes["nvidia"], nvidia);
+        let kata = json!({
+            "runtime_type": "io.containerd.kata-qemu.v2",
+            "base_runtime_spec": BASE_SPEC,
+            "privileged_without_host_devices": true,
+        });
+        assert_eq!(runtimes["kata"], kata);
     }
 
     #[test]

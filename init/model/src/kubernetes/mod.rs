@@ -15,6 +15,7 @@ pub mod kubelet;
 pub mod network;
 pub mod pod_logs;
 pub mod policies;
+pub mod runtimes;
 pub mod static_pods;
 pub mod yaml;
 

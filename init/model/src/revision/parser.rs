@@ -1,7 +1,8 @@
 //! Validates the text of the cluster's settings, part by part, with the validator of a first boot.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
+use crate::kubernetes::runtimes::is_runtime_label;
 use crate::revision::{DIGEST_LABEL, MAX_TEXT_LENGTH, Part, Revision, Values, find_format};
 use crate::settings::addons::SELECTION_KEYS;
 use crate::settings::keys::{self, CREDENTIALS_SECRET_KEY, Effect, URL_KEYS};
@@ -190,9 +191,16 @@ fn check_joined_parts(parts: &[Part]) -> Vec<SettingError> {
 
 /// A node would take such a part and leave it in turn.
 fn find_circular_label(parts: &[Part]) -> Option<SettingError> {
-    let selected = parts.iter().filter(|part| !part.labels.is_empty());
-    let mut given = selected.filter_map(|part| part.values.get("node.labels").and_then(Value::as_object)).flatten();
-    let (label, _) = given.find(|(label, _)| parts.iter().any(|part| part.labels.contains_key(*label)))?;
+    let find_setting_key = |label: &str| {
+        parts.iter().filter(|part| !part.labels.is_empty()).find_map(|Part { values, .. }| {
+            match values.get("node.labels") {
+                Some(given) if given.get(label).is_some() => Some("node.labels"),
+                _ => Some("containerd.runtimes").filter(|key| is_runtime_label(label) && values.contains_key(*key)),
+            }
+        })
+    };
+    let mut selecting = parts.iter().flat_map(|part| part.labels.keys());
+    let (key, label) = selecting.find_map(|label| Some((find_setting_key(label)?, label)))?;
     let actual = format!("{} in a part with match.labels", quote_input(label));
-    Some(build_error("node.labels", None, actual, "a label that selects nodes only at the top, or beside match.names"))
+    Some(build_error(key, None, actual, "a label that selects nodes only at the top, or beside match.names"))
 }

@@ -87,6 +87,7 @@ fn invalid_texts_are_refused_with_their_line_and_without_secrets() {
         ("[[nodes]]\nmatch.name = 'a'", "match.name"),
         ("[[nodes]]\nmatch.names = ['a']\nkubelet.config.maxPod = 1", "line 3"),
         ("[[nodes]]\nmatch.labels.a = '1'\nnode.labels.a = '2'", "a label that selects nodes"),
+        ("[[nodes]]\nmatch.labels.'runtime.kubeboot.local/a' = ''\ncontainerd.runtimes = {}", "a label that selects"),
         (&"#".repeat(MAX_TEXT_LENGTH + 1), "at most 65536 bytes"),
     ] {
         let error = Revision::parse(text).unwrap_err()[0].to_string();
@@ -130,6 +131,7 @@ fn only_a_revision_with_a_newer_key_needs_newer_nodes() {
     let format = |text| Revision::parse(text).unwrap().format;
     assert_eq!([Revision::empty().format, format(""), format("network.mtu = 1400")], [2; 3]);
     assert_eq!([format("fencing = 'automatic'"), format("[[nodes]]\nmatch.names = ['a']\nfencing = 'manual'")], [3; 2]);
+    assert_eq!(format("containerd.runtimes.crun = 'crun'"), 3);
 }
 
 #[test]

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::settings::syntax;
+
 /// A part of a configuration file, without `apiVersion` and `kind`.
 pub type Document = Map<String, Value>;
 /// A program's flags, by their names without dashes.
@@ -32,6 +34,9 @@ pub struct ProgramSettings {
     pub cloud_provider: Option<CloudProvider>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fencing: Option<Fencing>,
+    /// The programs of further runtimes, by the names of their RuntimeClasses.
+    #[serde(rename = "containerd.runtimes", skip_serializing_if = "BTreeMap::is_empty")]
+    pub runtimes: BTreeMap<String, String>,
     #[serde(rename = "kernel.sysctls", skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
     #[serde(rename = "kernel.modules", skip_serializing_if = "Vec::is_empty")]
@@ -75,6 +80,16 @@ impl ProgramSettings {
     pub fn has_external_cloud_provider(&self) -> bool {
         self.cloud_provider == Some(CloudProvider::External)
     }
+}
+
+/// Whether a further runtime can have this name. A RuntimeClass takes only a DNS label as its handler.
+pub fn is_runtime_name(name: &str) -> bool {
+    syntax::is_dns_label(name) && name != "runc"
+}
+
+/// Splits `containerd-shim-NAME-VERSION`, which containerd starts for the runtime type `io.containerd.NAME.VERSION`.
+pub fn parse_shim_name(program: &str) -> Option<(&str, &str)> {
+    program.strip_prefix("containerd-shim-")?.rsplit_once('-')
 }
 
 /// Lays `patch` over `value`. Maps are merged, and anything else is replaced.

@@ -288,6 +288,11 @@ pub const SCENARIOS: &[Scenario] = &[
         3,
         settings::control_planes::check_growth,
     ),
+    define_rollouts(
+        "Settings: a further runtime gets its RuntimeClass, which leads a pod to its node",
+        2,
+        settings::runtimes::check_runtimes,
+    ),
     define(
         "Add-ons: a page has a volume and an address, and keeps its data when they are disabled",
         2,

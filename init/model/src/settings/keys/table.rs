@@ -489,6 +489,20 @@ pub const KEYS: &[SettingKey] = &[
         example: "192.168.0.0/16,.example.org",
     },
     SettingKey {
+        name: "containerd.runtimes",
+        value_type: ValueType::Map,
+        scope: Scope::Node,
+        effect: Effect::Restart(&["containerd", AGENT]),
+        expected: "`name=program`: a lower-case name other than runc, and an OCI runtime or a containerd-shim, without a \
+                   folder",
+        default: "none",
+        doc: "Further runtimes of [the image](image.md#variants). A node that has the program gets the label \
+              `runtime.kubeboot.local/NAME`, and any other warns. The RuntimeClass NAME selects these nodes. If it is \
+              missing, it is created within five minutes, up to 64 classes. It is never changed or deleted. Delete a \
+              runtime's pods before you remove it, or their probes fail.",
+        example: "crun=crun",
+    },
+    SettingKey {
         name: "kernel.sysctls",
         value_type: ValueType::Pairs,
         scope: Scope::Node,

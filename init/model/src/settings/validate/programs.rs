@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::settings::keys::{self, CREDENTIALS_KEY, ValueType};
 use crate::settings::manifests::parse_objects;
-use crate::settings::programs::{CloudProvider, Document, Fencing, Flags, MetricsListener, ProgramSettings};
+use crate::settings::programs::{
+    CloudProvider, Document, Fencing, Flags, MetricsListener, ProgramSettings, is_runtime_name, parse_shim_name,
+};
 use crate::settings::upstream::{Mistake, check_feature_gate, check_flag, convert_document};
 use crate::settings::validate::{Validator, keep_last_values};
 use crate::settings::{ApiSettings, InputValue, Origin, SettingError, file_policy, syntax};
@@ -35,6 +37,7 @@ impl Validator {
             metrics: self.single_text("metrics.listen").map(|_| self.parse_choice("metrics.listen", &listeners)),
             cloud_provider: self.single_text("cloud-provider").map(|_| self.parse_choice("cloud-provider", &providers)),
             fencing: self.single_text("fencing").map(|_| self.parse_choice("fencing", &modes)),
+            runtimes: keep_last_values(self.parse_map("containerd.runtimes", is_runtime)),
             sysctls: keep_last_values(self.parse_map("kernel.sysctls", is_sysctl)),
             modules: self.parse_list("kernel.modules", is_module_name),
             time_servers: self.parse_list("time.servers", syntax::is_host),
@@ -108,6 +111,15 @@ fn is_sysctl(name: &str, value: &str) -> bool {
         && name.split(['.', '/']).all(is_part)
         && !value.chars().any(|it| it == '=' || (it.is_control() && it != '\t'))
         && file_policy::check_file("/etc/sysctl.d/a.conf", format!("{name}={value}").as_bytes()).is_none()
+}
+
+/// A path could name a program on `/var`, which nobody has signed. runc's shim needs options that a shim does not get.
+fn is_runtime(name: &str, program: &str) -> bool {
+    let is_usable_shim = parse_shim_name(program).is_some_and(|(shim, _)| shim != "runc" && !program.contains('.'));
+    is_runtime_name(name)
+        && !program.is_empty()
+        && syntax::is_label_value(program)
+        && (is_usable_shim || !program.starts_with("containerd-shim"))
 }
 
 fn is_module_name(name: &str) -> bool {

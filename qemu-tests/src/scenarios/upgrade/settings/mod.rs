@@ -8,6 +8,7 @@ pub(super) mod lifecycle;
 pub(super) mod order;
 mod programs;
 pub(super) mod reboots;
+pub(super) mod runtimes;
 
 use std::fs;
 use std::time::Duration;
