@@ -10,6 +10,7 @@ use image_builder::cache::Cache;
 use image_builder::command::{capture_output, run_command};
 use image_builder::debian_mirrors;
 use image_builder::tools_tree::ToolsTree;
+use model::architecture::Architecture;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
@@ -43,6 +44,14 @@ impl PackageLists {
     /// # Errors
     /// The mirror does not serve the suite.
     pub fn fetch(suite: &'static str, work: &Path) -> Result<Self> {
+        Self::fetch_for(Architecture::HOST, suite, work)
+    }
+
+    /// The same for the packages of this architecture.
+    ///
+    /// # Errors
+    /// As [`fetch`](Self::fetch).
+    pub fn fetch_for(architecture: Architecture, suite: &'static str, work: &Path) -> Result<Self> {
         let apt = work.join(format!("apt-{suite}"));
         for part in ["lists/partial", "cache/archives/partial", "sources"] {
             fs::create_dir_all(apt.join(part)).with_context(|| format!("can't create {}/{part}", apt.display()))?;
@@ -52,7 +61,8 @@ impl PackageLists {
             None => ToolsTree::ensure(&Cache::open()?)?.read_mirror()?,
         };
         let source = format!("Types: deb\nURIs: {mirror}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n");
-        for (name, text) in [("sources/debian.sources", &*source), ("status", ""), ("apt.conf", &render_config(&apt))] {
+        let config = render_config(&apt, architecture);
+        for (name, text) in [("sources/debian.sources", &*source), ("status", ""), ("apt.conf", &config)] {
             fs::write(apt.join(name), text).with_context(|| format!("can't write {}/{name}", apt.display()))?;
         }
         let lists = Self { suite, folder: apt };
@@ -102,12 +112,13 @@ impl PackageLists {
 }
 
 /// Renders an apt configuration that keeps all state in the folder `apt`.
-fn render_config(apt: &Path) -> String {
+fn render_config(apt: &Path, architecture: Architecture) -> String {
     let root = apt.display();
     format!(
         "Dir::State \"{root}\";\nDir::State::lists \"{root}/lists\";\nDir::State::status \"{root}/status\";\n\
          Dir::Cache \"{root}/cache\";\nDir::Etc::sourcelist \"/dev/null\";\nDir::Etc::sourceparts \"{root}/sources\";\n\
          Dir::Etc::preferences \"/dev/null\";\nDir::Etc::preferencesparts \"/dev/null\";\nAPT::Sandbox::User \"root\";\n\
-         Acquire::IndexTargets::deb::DEP-11::DefaultEnabled \"false\";\nAcquire::Languages \"none\";\n"
+         Acquire::IndexTargets::deb::DEP-11::DefaultEnabled \"false\";\nAcquire::Languages \"none\";\n\
+         APT::Architecture \"{architecture}\";\nAPT::Architectures \"{architecture}\";\n"
     )
 }

@@ -116,11 +116,16 @@ impl Backend for QemuBackend {
         };
         // A machine that has neighbours must keep their time.
         let slow_clock = self.slow_clock.clone().filter(|_| !has_neighbours);
+        let hardware = spec.hardware.unwrap_or(Hardware::VIRTIO);
+        let (tools, accelerator) = match hardware.architecture() {
+            architecture if architecture == self.tools.architecture() => (self.tools.clone(), self.accelerator),
+            architecture => (ToolsTree::ensure_for(&Cache::open()?, architecture)?, Accelerator::Tcg),
+        };
         let machine = qemu::MachineConfig {
-            hardware: spec.hardware.unwrap_or(Hardware::VIRTIO),
+            hardware,
             disk: drive(&spec.disk, false),
             boot_method,
-            accelerator: self.accelerator,
+            accelerator,
             memory_mib: spec.memory_mib,
             cpus: 2,
             kernel_parameters,
@@ -132,7 +137,7 @@ impl Backend for QemuBackend {
             extra_arguments: vec!["-no-reboot".into()],
             slow_clock,
         };
-        let start = || machine.start(&self.tools);
+        let start = || machine.start(&tools);
         let running = if is_on_test_network { test_network.run_inside(start)? } else { start() }?;
         let api_endpoint = match is_on_test_network {
             true => ApiEndpoint {

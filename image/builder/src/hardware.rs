@@ -1,5 +1,7 @@
 //! The devices of a machine in QEMU. Tests choose those of other hypervisors and of clouds.
 
+use model::architecture::Architecture;
+
 /// The mainboard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Chipset {
@@ -9,6 +11,8 @@ pub enum Chipset {
     Q35SecureBoot,
     /// PCI, with an IDE controller.
     I440fx,
+    /// That of arm64, with PCI Express. Its console is `ttyAMA0`, and the port for reports `ttyS0`.
+    Virt,
 }
 
 /// How a disk or a CD drive is connected.
@@ -76,12 +80,28 @@ impl Hardware {
         smbios: &[],
     };
 
+    /// The architecture of its processors.
+    #[must_use]
+    pub fn architecture(&self) -> Architecture {
+        if self.chipset == Chipset::Virt { Architecture::Arm64 } else { Architecture::Amd64 }
+    }
+
+    /// Returns the paths of the firmware and of its empty variables in the tools tree.
+    pub(crate) fn list_firmware_files(&self) -> [&'static str; 2] {
+        match self.chipset {
+            Chipset::Q35 | Chipset::I440fx => ["usr/share/OVMF/OVMF_CODE_4M.fd", "usr/share/OVMF/OVMF_VARS_4M.fd"],
+            Chipset::Q35SecureBoot => ["usr/share/OVMF/OVMF_CODE_4M.secboot.fd", "usr/share/OVMF/OVMF_VARS_4M.fd"],
+            Chipset::Virt => ["usr/share/AAVMF/AAVMF_CODE.fd", "usr/share/AAVMF/AAVMF_VARS.fd"],
+        }
+    }
+
     /// Returns the value of `-machine`.
     pub(crate) fn machine_type(&self) -> &'static str {
         match self.chipset {
             Chipset::Q35 => "q35,smm=off,sata=off",
             Chipset::Q35SecureBoot => "q35,smm=on,sata=off",
             Chipset::I440fx => "pc,smm=off",
+            Chipset::Virt => "virt,gic-version=max",
         }
     }
 

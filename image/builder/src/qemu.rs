@@ -136,7 +136,9 @@ impl MachineConfig {
         create_private_log(&self.folder.join(CONSOLE_LOG))?;
         let mut secret_files = Vec::new();
         let mut command = tools.command("env");
-        command.args(self.slow_clock.iter().flat_map(SlowClock::list_variables)).arg("qemu-system-x86_64");
+        command
+            .args(self.slow_clock.iter().flat_map(SlowClock::list_variables))
+            .arg(name_program(self.hardware.architecture()));
         command.args(self.build_arguments(tools, &mut secret_files)?);
         let log = self.folder.join("qemu.log");
         let log = File::create(&log).with_context(|| format!("Cannot create {}", log.display()))?;
@@ -178,7 +180,7 @@ impl MachineConfig {
     }
 
     fn add_hardware_arguments(&self, arguments: &mut Arguments) {
-        let (accelerator, processor) = self.accelerator.choose_processor(Architecture::Amd64);
+        let (accelerator, processor) = self.accelerator.choose_processor(self.hardware.architecture());
         arguments.flag("-nodefaults").flag("-no-user-config");
         arguments.option("-machine", self.hardware.machine_type()).option("-accel", accelerator);
         arguments.option("-cpu", processor).option("-smp", self.cpus.to_string());
@@ -187,16 +189,22 @@ impl MachineConfig {
         arguments.option("-device", "virtio-rng-pci").option("-device", "i6300esb").option("-action", "watchdog=reset");
         let folder = escape_commas(&self.folder.display().to_string());
         let console = format!("file,id=console,path={folder}/{CONSOLE_LOG},append=on");
+        let ((option, console_port), report_port, screen) = match self.hardware.architecture() {
+            Architecture::Amd64 => {
+                (("-device", "isa-serial,chardev=console,index=0"), "isa-serial,chardev=report,index=1", "VGA")
+            }
+            Architecture::Arm64 => (("-serial", "chardev:console"), "pci-serial,chardev=report", "virtio-gpu-pci"),
+        };
         if self.hardware.has_serial_console {
-            arguments.option("-chardev", console).option("-device", "isa-serial,chardev=console,index=0");
+            arguments.option("-chardev", console).option(option, console_port);
         }
         arguments.option("-chardev", format!("file,id=report,path={folder}/report.jsonl,append=on"));
-        arguments.option("-device", "isa-serial,chardev=report,index=1");
+        arguments.option("-device", report_port);
         if let Some(card) = self.hardware.spare_card {
             arguments.option("-device", format!("{card},romfile="));
         }
         if self.hardware.has_screen {
-            arguments.option("-device", "VGA");
+            arguments.option("-device", screen);
         }
         if self.hardware.has_guest_agent {
             let socket = format!("socket,id=agent,path={GUEST_AGENT_SOCKET},abstract=on,server=on,wait=off");
@@ -213,14 +221,13 @@ impl MachineConfig {
         let parameters = [tuning.as_slice(), &self.kernel_parameters].concat().join(" ");
         match &self.boot_method {
             BootMethod::Uefi { variable_store } => {
+                let [code, empty] = self.hardware.list_firmware_files();
                 if !variable_store.exists() {
-                    let empty = tools.root().join("usr/share/OVMF/OVMF_VARS_4M.fd");
+                    let empty = tools.root().join(empty);
                     fs::copy(&empty, variable_store).with_context(|| format!("Cannot copy {}", empty.display()))?;
                 }
-                let is_secure = self.hardware.chipset == Chipset::Q35SecureBoot;
-                let code = if is_secure { "OVMF_CODE_4M.secboot.fd" } else { "OVMF_CODE_4M.fd" };
-                arguments.option("-drive", format!("if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/{code}"));
-                if is_secure {
+                arguments.option("-drive", format!("if=pflash,format=raw,readonly=on,file=/{code}"));
+                if self.hardware.chipset == Chipset::Q35SecureBoot {
                     arguments.option("-global", "driver=cfi.pflash01,property=secure,value=on");
                 }
                 let variables = escape_commas(&variable_store.display().to_string());

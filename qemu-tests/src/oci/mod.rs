@@ -7,8 +7,9 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use image_builder::cache::{Cache, CacheKey, EntryCheck};
 use image_builder::command::{capture_output, run_command};
-use image_builder::oci::build_image_archive;
+use image_builder::oci::build_image_archive_for;
 use image_builder::tar::TarWriter;
+use model::architecture::Architecture;
 use serde_json::json;
 
 use crate::apt;
@@ -23,7 +24,15 @@ pub const BUSYBOX_IMAGE: &str = "kubeboot-tests.local/busybox:1";
 /// # Errors
 /// The package can't be downloaded or unpacked.
 pub fn build_busybox_archive() -> Result<PathBuf> {
-    Ok(build_busybox_archives()?.join(ARCHIVES[0].0))
+    build_busybox_archive_for(Architecture::HOST)
+}
+
+/// The same for machines of this architecture.
+///
+/// # Errors
+/// As for [`build_busybox_archive`].
+pub fn build_busybox_archive_for(architecture: Architecture) -> Result<PathBuf> {
+    Ok(build_busybox_archives(architecture)?.join(ARCHIVES[0].0))
 }
 
 /// Returns an archive of the same image for a registry. Its layer differs from that of
@@ -32,7 +41,7 @@ pub fn build_busybox_archive() -> Result<PathBuf> {
 /// # Errors
 /// As for [`build_busybox_archive`].
 pub fn build_busybox_registry_archive() -> Result<PathBuf> {
-    Ok(build_busybox_archives()?.join(ARCHIVES[1].0))
+    Ok(build_busybox_archives(Architecture::HOST)?.join(ARCHIVES[1].0))
 }
 
 /// Returns the static busybox program.
@@ -40,27 +49,30 @@ pub fn build_busybox_registry_archive() -> Result<PathBuf> {
 /// # Errors
 /// As for [`build_busybox_archive`].
 pub fn build_busybox_program() -> Result<PathBuf> {
-    Ok(build_busybox_archives()?.join("busybox"))
+    Ok(build_busybox_archives(Architecture::HOST)?.join("busybox"))
 }
 
 /// File names of the archives, each with the page that the image's web server serves.
 const ARCHIVES: [(&str, &[u8]); 2] =
     [("busybox.tar", b"a page from the pod\n"), ("registry.tar", b"a page from the registry\n")];
 
-fn build_busybox_archives() -> Result<PathBuf> {
-    let key = CacheKey::builder("busybox image").input("code", include_str!("mod.rs"));
+fn build_busybox_archives(architecture: Architecture) -> Result<PathBuf> {
+    let key = CacheKey::builder("busybox image").architecture(architecture).input("code", include_str!("mod.rs"));
+    let native = (architecture != Architecture::HOST).then(build_busybox_program).transpose()?;
     Cache::open()?.get_or_create("busybox", &key.finish(), EntryCheck::Content, |folder| {
         let work = folder.join("work");
         fs::create_dir(&work).with_context(|| format!("can't create {}", work.display()))?;
-        let package = apt::PackageLists::fetch("sid", &work)?.download("busybox-static")?;
+        let package = apt::PackageLists::fetch_for(architecture, "sid", &work)?.download("busybox-static")?;
         run_command(Command::new("dpkg-deb").arg("-x").args([&package, &work]), "unpack busybox")?;
         let program = find_busybox(&work)?;
-        let applets = capture_output(Command::new(&program).arg("--list"), "list the applets of busybox")?;
+        let lister = native.as_ref().unwrap_or(&program);
+        let applets = capture_output(Command::new(lister).arg("--list"), "list the applets of busybox")?;
         let bytes = fs::read(&program).with_context(|| format!("can't read {}", program.display()))?;
         for (name, page) in ARCHIVES {
             fs::write(
                 folder.join(name),
-                build_image_archive(
+                build_image_archive_for(
+                    architecture,
                     BUSYBOX_IMAGE,
                     &json!({ "Env": ["PATH=/bin"], "Cmd": ["/bin/sh"] }),
                     &build_layer(&bytes, applets.lines(), page)?,
@@ -99,6 +111,7 @@ fn build_layer<'a>(busybox: &[u8], applets: impl Iterator<Item = &'a str>, page:
 
 #[cfg(test)]
 mod tests {
+    use image_builder::oci::build_image_archive;
     use serde_json::Value;
 
     use super::*;

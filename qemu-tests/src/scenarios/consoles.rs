@@ -32,7 +32,7 @@ const BOTH_CONSOLES: Hardware = Hardware { has_serial_console: true, ..PROXMOX }
 /// About a hundred characters. A cursor alone has 16.
 const MIN_LIT_PIXELS: usize = 3000;
 
-fn check_screen_shows_text(machine: &mut dyn Machine) -> Result<()> {
+pub(super) fn check_screen_shows_text(machine: &mut dyn Machine) -> Result<()> {
     let count = machine.count_lit_pixels()?;
     ensure!(count >= MIN_LIT_PIXELS, "the screen is black but for {count} pixels");
     Ok(())

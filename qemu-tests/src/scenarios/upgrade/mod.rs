@@ -2,6 +2,7 @@
 
 mod addons;
 mod address_load;
+mod arm64;
 mod backup;
 mod broken_releases;
 mod cluster;
@@ -256,6 +257,13 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         os_image::check_images,
     ),
+    {
+        let name = "arm64: a worker joins an x86-64 founder, swaps with it, takes an OS image and rolls back";
+        let mut scenario = define_rollouts(name, 2, arm64::check_mixed_cluster);
+        // It builds all of arm64, and emulates one machine.
+        scenario.requirements.timeout = Duration::from_secs(200 * 60);
+        scenario
+    },
     {
         let name = "Settings: a cluster from 0.1.0-beta takes maxPods, a mirror and OIDC by one command";
         let mut scenario = define_rollouts(name, 2, settings::keys::check_keys);
