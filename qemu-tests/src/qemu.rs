@@ -156,7 +156,7 @@ pub(crate) struct QemuMachine {
     console: Transcript,
     report: Transcript,
     api_endpoint: ApiEndpoint,
-    _dhcp_server: Option<DhcpServer>,
+    dhcp_server: Option<DhcpServer>,
 }
 
 impl QemuMachine {
@@ -177,7 +177,7 @@ impl QemuMachine {
             Transcript::record(source, &log.with_extension("copy"))
         });
         let name = name.to_owned();
-        Ok(Self { name, process, console: console?, report: report?, api_endpoint, _dhcp_server: dhcp_server })
+        Ok(Self { name, process, console: console?, report: report?, api_endpoint, dhcp_server })
     }
 
     pub(crate) fn lock_process(&self) -> MutexGuard<'_, RunningMachine> {
@@ -228,7 +228,10 @@ impl Machine for QemuMachine {
     }
 
     fn is_running(&mut self) -> Result<bool> {
-        Ok(self.lock_process().try_wait()?.is_none())
+        let is_running = self.lock_process().try_wait()?.is_none();
+        // The server of the machine's next start needs the port.
+        self.dhcp_server.take_if(|_| !is_running);
+        Ok(is_running)
     }
 
     fn cut_power(&mut self) -> Result<()> {
