@@ -40,10 +40,10 @@ fn parse_index_targets(listing: &str) -> Option<DebianMirrors> {
 impl DebianMirrors {
     /// Returns a deb822 list of `suite` for mkosi's sandbox, with security updates if there is a mirror for them.
     #[must_use]
-    pub fn to_deb822(&self, suite: &str) -> String {
+    pub fn to_deb822(&self, suite: &str, components: &str) -> String {
         let stanza = |url: &str, suites: &str| {
             format!(
-                "Types: deb\nURIs: {url}\nSuites: {suites}\nComponents: main non-free-firmware\n\
+                "Types: deb\nURIs: {url}\nSuites: {suites}\nComponents: {components}\n\
                  Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg\n"
             )
         };
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn sources_include_updates_and_security() {
-        insta::assert_snapshot!(parse_index_targets(INDEX_TARGETS).unwrap().to_deb822("trixie"), @r"
+        insta::assert_snapshot!(parse_index_targets(INDEX_TARGETS).unwrap().to_deb822("trixie", "main non-free-firmware"), @r"
         Types: deb
         URIs: http://a.example/debian
         Suites: trixie trixie-updates

@@ -29,7 +29,7 @@ const PACKAGES_FILE: &str = "packages.json";
 /// The names of the packages in the root file system, on one line.
 const ROOT_PACKAGES_FILE: &str = "root-packages";
 /// The lists of source packages that the scripts in `image/mkosi` write.
-const SOURCE_LISTS: [&str; 3] = ["kubeboot.sources", "initrd.sources", "nfs.sources"];
+const SOURCE_LISTS: [&str; 3] = ["kubeboot.sources", "initrd.sources", "built.sources"];
 
 /// Returns the maximum size of a compressed image, in bytes. Partitions with room for later images add nothing to it.
 fn limit_download(platform: Platform) -> u64 {
@@ -56,6 +56,8 @@ pub struct ImageOptions {
     pub kernel_parameters: Vec<String>,
     /// Further packages of Debian.
     pub packages: Vec<String>,
+    /// Packages of Debian whose kernel modules DKMS builds.
+    pub dkms_packages: Vec<String>,
     /// Further kernel modules for the initrd.
     pub drivers: Vec<String>,
     /// Signs the boot loader and the kernel image.
@@ -72,6 +74,7 @@ impl Default for ImageOptions {
             version: 1,
             kernel_parameters: Vec::new(),
             packages: Vec::new(),
+            dkms_packages: Vec::new(),
             drivers: Vec::new(),
             secure_boot: None,
         }
@@ -83,13 +86,17 @@ impl ImageOptions {
         self.platform.format_name(self.architecture, self.variant.as_deref())
     }
 
+    pub(crate) fn list_requested_packages(&self) -> Vec<String> {
+        [self.packages.as_slice(), &self.dkms_packages].concat()
+    }
+
     pub(crate) fn describe_image(&self) -> OsImageInfo {
         OsImageInfo {
             level: choose_os_levels(self.architecture).max,
             revision: OsImageInfo::REVISION,
             version: self.version,
             platform: self.name_platform(),
-            packages: Some(self.packages.clone()),
+            packages: Some(self.list_requested_packages()),
             shell: self.debug,
             signer: self.secure_boot.as_ref().map(|key| key.fingerprint.clone()),
             ..OsImageInfo::default()
@@ -254,7 +261,8 @@ fn list_mkosi_profiles(options: &ImageOptions) -> Vec<&'static str> {
         Platform::Vm => "vm",
         Platform::Metal => "metal",
     };
-    if options.debug { vec![platform, "debug"] } else { vec![platform] }
+    let further = [options.debug.then_some("debug"), (!options.dkms_packages.is_empty()).then_some("dkms")];
+    [platform].into_iter().chain(further.into_iter().flatten()).collect()
 }
 
 fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Path) -> Result<()> {
@@ -292,6 +300,10 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_VFAT", "-n ESP");
     let key = inputs.options.secure_boot.as_ref().map(|key| key.stage(cache, tools)).transpose()?;
     mkosi.args(list_mkosi_options(&inputs.options)).args(key.iter().flat_map(|key| key.list_mkosi_options()));
+    if !inputs.options.dkms_packages.is_empty() {
+        mkosi.arg(format!("--environment=DKMS_PACKAGES='{}'", inputs.options.dkms_packages.join(" ")));
+        mkosi.args(key.iter().map(|key| key.offer_to_build_scripts()));
+    }
     mkosi.args(["--force", "build"]);
     command::run_command(&mut mkosi, "build the image with mkosi")?;
     crate::drivers::check_drivers(tools, &output, &inputs.options)?;
@@ -301,7 +313,7 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
         crate::bios_notice::write_bios_notice(&folder.join("disk.raw"))?;
     }
     // Whoever adds packages is limited only by the partitions.
-    if is_shipped && inputs.options.packages.is_empty() {
+    if is_shipped && inputs.options.list_requested_packages().is_empty() {
         check_download_size(compress_disk(tools, &folder.join("disk.raw"), &mut io::sink())?, inputs.options.platform)?;
     }
     Ok(())
@@ -311,6 +323,7 @@ fn list_mkosi_options(options: &ImageOptions) -> Vec<String> {
     let lists = [
         ("kernel-command-line", &options.kernel_parameters),
         ("package", &options.packages),
+        ("build-package", &options.dkms_packages),
         ("kernel-initrd-modules", &options.drivers),
     ];
     let items = lists.iter().flat_map(|(option, items)| items.iter().map(move |item| format!("--{option}={item}")));
@@ -420,7 +433,9 @@ fn prepare_mkosi_project(project: &Path, inputs: &ImageInputs) -> Result<()> {
         let sources = project.join("mkosi.sandbox/etc/apt/sources.list.d/mkosi.sources");
         let parent = sources.parent().context("a path without a parent")?;
         fs::create_dir_all(parent).with_context(|| format!("Cannot create {}", parent.display()))?;
-        fs::write(&sources, mirrors.to_deb822(DEBIAN_SUITE))
+        // The profile dkms names the same components.
+        let further = if inputs.options.dkms_packages.is_empty() { "" } else { " contrib non-free" };
+        fs::write(&sources, mirrors.to_deb822(DEBIAN_SUITE, &format!("main non-free-firmware{further}")))
             .with_context(|| format!("Cannot write {}", sources.display()))?;
     }
     Ok(())

@@ -172,6 +172,10 @@ struct ImageArgs {
     /// A further package of Debian, also of non-free-firmware; may be given several times
     #[arg(long = "package", value_name = "NAME", value_parser = parse_name)]
     packages: Vec<String>,
+    /// A package such as zfs-dkms, whose modules are built for the image's kernel; may be given several times. All
+    /// packages may then be of contrib and non-free too
+    #[arg(long = "dkms", value_name = "PACKAGE", value_parser = parse_name)]
+    dkms_packages: Vec<String>,
     /// A further kernel module for the initrd, which leads to the disk; may be given several times
     #[arg(long = "driver", value_name = "MODULE", value_parser = parse_name)]
     drivers: Vec<String>,
@@ -337,6 +341,7 @@ impl ImageArgs {
             version: self.os_version,
             kernel_parameters: self.kernel_parameters.clone(),
             packages: self.packages.clone(),
+            dkms_packages: self.dkms_packages.clone(),
             drivers: self.drivers.clone(),
             secure_boot: key.map(|key| key.with_enrolment(self.select_enrolment())),
         })

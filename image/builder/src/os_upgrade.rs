@@ -54,7 +54,7 @@ pub fn pack_os_image(
         os_image: Some(OsImageInfo {
             keys: ReleaseKeys::parse(&factory.keys)?.ids(),
             root_hash: OsImageInfo::parse_root_hash(&image.command_line()?),
-            packages: Some(image.list_added_packages(&options.packages)?),
+            packages: Some(image.list_added_packages(&options.list_requested_packages())?),
             ..options.describe_image()
         }),
         needs_reboot: true,

@@ -174,6 +174,11 @@ impl StagedKey {
         options
     }
 
+    /// Returns the option with which mkosi's build scripts find both files in `$SRCDIR/key`.
+    pub(crate) fn offer_to_build_scripts(&self) -> String {
+        format!("--build-sources={}:key", self.0.path().display())
+    }
+
     pub(crate) fn list_ukify_options(&self) -> [String; 4] {
         [
             "--signtool=systemd-sbsign".to_owned(),

@@ -9,7 +9,7 @@ mod lacp;
 mod media;
 mod network;
 mod power_cuts;
-mod secure_boot;
+pub(super) mod secure_boot;
 pub(crate) mod server;
 
 const METAL: Requirements = Requirements { firmware: true, release: TestRelease::BareMetal, ..ONE_MACHINE };

@@ -60,6 +60,13 @@ struct SignedMachine {
     ssh_key: PathBuf,
 }
 
+pub(in crate::scenarios) fn create_signing_key(env: &TestEnvironment) -> Result<SecureBootKey> {
+    let request = "req -x509 -newkey rsa:2048 -noenc -days 7300 -subj /CN=kubeboot -keyout db.key -out db.crt";
+    let mut openssl = ToolsTree::ensure(&Cache::open()?)?.command("openssl");
+    run_command(openssl.current_dir(&env.folder).args(request.split(' ')), "create a key")?;
+    SecureBootKey::open(&env.folder.join("db.key"), &env.folder.join("db.crt"))
+}
+
 fn build_image(env: &TestEnvironment, options: &ImageOptions) -> Result<(OsImage, ReleaseInputs)> {
     let (cache, release) = (Cache::open()?, ReleaseInputs { profile: env.lab.profile, ..ReleaseInputs::default() });
     let tools = ToolsTree::ensure(&cache)?;
@@ -71,10 +78,7 @@ impl SignedMachine {
     fn install(env: &mut TestEnvironment) -> Result<Self> {
         let (cache, iso) = (Cache::open()?, env.folder.join(SIGNED_ISO));
         let tools = ToolsTree::ensure(&cache)?;
-        let request = "req -x509 -newkey rsa:2048 -noenc -days 7300 -subj /CN=kubeboot -keyout db.key -out db.crt";
-        run_command(tools.command("openssl").current_dir(&env.folder).args(request.split(' ')), "create a key")?;
-        let secure_boot = Some(SecureBootKey::open(&env.folder.join("db.key"), &env.folder.join("db.crt"))?);
-        let options = ImageOptions { secure_boot, ..describe_image() };
+        let options = ImageOptions { secure_boot: Some(create_signing_key(env)?), ..describe_image() };
         write_installer(&cache, &tools, &build_image(env, &options)?.0, &options, InstallerFormat::Iso, &iso)?;
 
         let (ssh_key, tokens) = (create_ssh_key(env, "ann")?, ClusterTokens::new(env));

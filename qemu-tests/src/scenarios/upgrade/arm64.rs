@@ -7,11 +7,8 @@ use anyhow::{Result, ensure};
 use image_builder::cache::Cache;
 use image_builder::components::ComponentSource;
 use image_builder::hardware::{Chipset, Hardware};
-use image_builder::image::{ImageOptions, OsImage, build_image_with_release};
-use image_builder::os_upgrade::pack_os_image;
-use image_builder::progress::Progress;
+use image_builder::image::ImageOptions;
 use image_builder::release::{self, ReleaseInputs};
-use image_builder::tools_tree::ToolsTree;
 use model::architecture::Architecture;
 use model::token::NodeRole;
 
@@ -21,6 +18,7 @@ use crate::scenarios::consoles::check_screen_shows_text;
 use crate::scenarios::join::FOUNDER;
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster, check_order};
 use crate::scenarios::upgrade::day_two::WORKER;
+use crate::scenarios::upgrade::os_image::build_image_and_upgrade;
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 use crate::wait::{PollOutcome, await_condition};
 use crate::{disk, oci, volumes};
@@ -28,38 +26,17 @@ use crate::{disk, oci, volumes};
 const ARM64: Architecture = Architecture::Arm64;
 const HARDWARE: Hardware = Hardware { chipset: Chipset::Virt, has_screen: true, ..Hardware::VIRTIO };
 
-/// What the worker needs. Its kubeboot is optimised in every run, because an emulator runs it.
-struct WorkerFiles {
-    image: OsImage,
-    next_release: String,
-    next_os_image: String,
-}
-
-fn build_worker_files(env: &TestEnvironment) -> Result<WorkerFiles> {
-    let (cache, mut progress, path) = (Cache::open()?, Progress::start(), env.folder.join("os.release"));
-    let tools = ToolsTree::ensure_for(&cache, ARM64)?;
-    let source = ComponentSource { architecture: ARM64, ..ComponentSource::default() };
-    let factory = ReleaseInputs { source: source.clone(), ..ReleaseInputs::default() };
-    let [first, next] = [1, 2].map(|version| ImageOptions { architecture: ARM64, version, ..ImageOptions::default() });
-    // The higher version comes first, because it would install Debian's packages again.
-    let next_image = build_image_with_release(&cache, &tools, &factory, &next, &mut progress)?;
-    pack_os_image(&cache, &tools, &next_image, &factory, &next, &path)?;
-    let image = build_image_with_release(&cache, &tools, &factory, &first, &mut progress)?;
-    let next_release = release::build_release(&cache, &ReleaseInputs { source, ..describe_build(2) })?.path;
-    Ok(WorkerFiles {
-        image,
-        next_release: next_release.display().to_string(),
-        next_os_image: path.display().to_string(),
-    })
-}
-
 pub(super) fn check_mixed_cluster(env: &mut TestEnvironment) -> Result<()> {
-    let (files, folder) = (build_worker_files(env)?, env.folder.join("arm64"));
+    let (image, next_image) =
+        build_image_and_upgrade(env, &ImageOptions { architecture: ARM64, ..ImageOptions::default() })?;
+    let source = ComponentSource { architecture: ARM64, ..ComponentSource::default() };
+    let workers_release = release::build_release(&Cache::open()?, &ReleaseInputs { source, ..describe_build(2) })?.path;
+    let folder = env.folder.join("arm64");
     let founders_release = build_release(env, &describe_build(2), None)?;
     fs::create_dir(&folder)?;
     let images = volumes::create_image_volume(&folder, &[oci::build_busybox_archive_for(ARM64)?])?;
     let worker_disk = folder.join("disk.raw");
-    disk::create_disk(&files.image.disk(), &worker_disk, 8192)?;
+    disk::create_disk(&image.disk(), &worker_disk, 8192)?;
     let cluster = &mut UpgradeCluster::start_with(env, &[NodeRole::Worker], |spec| {
         if spec.name == WORKER {
             (spec.hardware, spec.start_method) = (Some(HARDWARE), StartMethod::Firmware);
@@ -71,8 +48,8 @@ pub(super) fn check_mixed_cluster(env: &mut TestEnvironment) -> Result<()> {
     check_contains(&cluster.machine.console().text(), &[WORKER])?;
     check_screen_shows_text(&mut *cluster.machine)?;
     check_pods(cluster)?;
-    check_release(cluster, &founders_release, &files.next_release)?;
-    check_os_image(cluster, &files.next_os_image)
+    check_release(cluster, &founders_release, &workers_release.to_string_lossy())?;
+    check_os_image(cluster, &next_image)
 }
 
 fn check_pods(cluster: &UpgradeCluster) -> Result<()> {

@@ -26,6 +26,7 @@ mod test_releases;
 mod unattended;
 pub(super) mod web_server;
 mod years;
+mod zfs;
 
 use std::time::Duration;
 
@@ -257,8 +258,13 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         os_image::check_images,
     ),
+    define_rollouts(
+        "ZFS: the dataset of a pod outlasts an OS image of its variant, under Secure Boot",
+        2,
+        zfs::check_variant,
+    ),
     {
-        let name = "arm64: a worker joins an x86-64 founder, swaps with it, takes an OS image and rolls back";
+        let name = "A worker of arm64 joins an x86-64 founder, swaps with it, takes an OS image and rolls back";
         let mut scenario = define_rollouts(name, 2, arm64::check_mixed_cluster);
         // It builds all of arm64, and emulates one machine.
         scenario.requirements.timeout = Duration::from_secs(200 * 60);

@@ -16,7 +16,8 @@ use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, wait_until};
 use anyhow::Result;
 use base64::Engine as _;
 use image_builder::cache::Cache;
-use image_builder::image::{ImageOptions, build_image_with_release};
+use image_builder::components::ComponentSource;
+use image_builder::image::{ImageOptions, OsImage, build_image_with_release};
 use image_builder::os_upgrade::pack_os_image;
 use image_builder::progress::Progress;
 use image_builder::release::ReleaseInputs;
@@ -34,6 +35,20 @@ pub(in crate::scenarios) fn build_os_image(env: &TestEnvironment, parameters: &[
     let image = build_image_with_release(&cache, &tools, &release, &options, &mut Progress::start())?;
     pack_os_image(&cache, &tools, &image, &release, &options, &path)?;
     Ok(path.display().to_string())
+}
+
+/// Builds an image with these options, and the file of its upgrade to `os-2`. kubeboot is optimised in every run, because
+/// an emulator runs it.
+pub(super) fn build_image_and_upgrade(env: &TestEnvironment, options: &ImageOptions) -> Result<(OsImage, String)> {
+    let (cache, mut progress, path) = (Cache::open()?, Progress::start(), env.folder.join("next-os.release"));
+    let tools = ToolsTree::ensure_for(&cache, options.architecture)?;
+    let source = ComponentSource { architecture: options.architecture, ..ComponentSource::default() };
+    let (factory, next) =
+        (ReleaseInputs { source, ..ReleaseInputs::default() }, ImageOptions { version: 2, ..options.clone() });
+    // The higher version comes first, because it would install Debian's packages again.
+    let next_image = build_image_with_release(&cache, &tools, &factory, &next, &mut progress)?;
+    pack_os_image(&cache, &tools, &next_image, &factory, &next, &path)?;
+    Ok((build_image_with_release(&cache, &tools, &factory, options, &mut progress)?, path.display().to_string()))
 }
 
 pub(super) fn check_five_machines(env: &mut TestEnvironment) -> Result<()> {
