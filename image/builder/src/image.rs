@@ -18,16 +18,18 @@ use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
 use crate::kubeboot_binary::BuildProfile;
 use crate::progress::Progress;
 use crate::release::{ReleaseInputs, choose_os_levels, prepare_factory_release};
-use crate::sbom::{self, DebianPackages};
+use crate::sbom::{self, DebianPackages, Package};
 use crate::secure_boot::SecureBootKey;
 use crate::tools_tree::ToolsTree;
-use crate::{command, debian_mirrors};
+use crate::{command, debian_mirrors, nvidia};
 
 /// The Debian release of the image. `image/mkosi/mkosi.conf` names the same one.
 const DEBIAN_SUITE: &str = "trixie";
 const PACKAGES_FILE: &str = "packages.json";
 /// The names of the packages in the root file system, on one line.
 const ROOT_PACKAGES_FILE: &str = "root-packages";
+/// The Go modules of programs that are neither Debian's nor the release's. Most images lack this file.
+const MODULES_FILE: &str = "modules.json";
 /// The lists of source packages that the scripts in `image/mkosi` write.
 const SOURCE_LISTS: [&str; 3] = ["kubeboot.sources", "initrd.sources", "built.sources"];
 
@@ -58,6 +60,8 @@ pub struct ImageOptions {
     pub packages: Vec<String>,
     /// Packages of Debian whose kernel modules DKMS builds.
     pub dkms_packages: Vec<String>,
+    /// Adds NVIDIA's open driver and its container toolkit.
+    pub nvidia: bool,
     /// Further kernel modules for the initrd.
     pub drivers: Vec<String>,
     /// Signs the boot loader and the kernel image.
@@ -75,6 +79,7 @@ impl Default for ImageOptions {
             kernel_parameters: Vec::new(),
             packages: Vec::new(),
             dkms_packages: Vec::new(),
+            nvidia: false,
             drivers: Vec::new(),
             secure_boot: None,
         }
@@ -86,8 +91,13 @@ impl ImageOptions {
         self.platform.format_name(self.architecture, self.variant.as_deref())
     }
 
+    fn list_dkms_packages(&self) -> Vec<String> {
+        self.dkms_packages.iter().cloned().chain(self.nvidia.then(|| nvidia::DRIVER_PACKAGE.to_owned())).collect()
+    }
+
     pub(crate) fn list_requested_packages(&self) -> Vec<String> {
-        [self.packages.as_slice(), &self.dkms_packages].concat()
+        let toolkit = self.nvidia.then(|| nvidia::TOOLKIT_PACKAGE.to_owned());
+        self.packages.iter().cloned().chain(self.list_dkms_packages()).chain(toolkit).collect()
     }
 
     pub(crate) fn describe_image(&self) -> OsImageInfo {
@@ -173,6 +183,19 @@ impl OsImage {
         Ok(serde_json::from_slice(&fs::read(&path).with_context(|| format!("Cannot read {}", path.display()))?)?)
     }
 
+    /// Returns the packages of its `release`, and the Go modules of its further programs.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn add_modules(&self, release: &BTreeSet<Package>) -> Result<BTreeSet<Package>> {
+        let path = self.folder.join(MODULES_FILE);
+        match fs::read(&path) {
+            Ok(bytes) => Ok(release | &serde_json::from_slice::<BTreeSet<_>>(&bytes)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(release.clone()),
+            Err(error) => Err(error).with_context(|| format!("Cannot read {}", path.display())),
+        }
+    }
+
     /// Lists the packages that its builder has `requested`, and those that have come with them.
     pub(crate) fn list_added_packages(&self, requested: &[String]) -> Result<Vec<String>> {
         let path = self.folder.join(ROOT_PACKAGES_FILE);
@@ -201,9 +224,12 @@ impl OsImage {
 /// mkosi failed (the error quotes its last lines), or the compressed image is too large.
 pub fn build_image(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs) -> Result<OsImage> {
     let repository = crate::find_repository_root();
+    let architecture = inputs.options.architecture;
+    let toolkit = inputs.options.nvidia.then(|| nvidia::build_toolkit_tree(cache, architecture)).transpose()?;
     let key = CacheKey::builder("image 2")
         .input("tools", tools.cache_key().as_str())
         .input("options", format!("{:?}", inputs.options))
+        .input("toolkit", format!("{toolkit:?}"))
         .input("boot code", crate::bios_notice::assemble_boot_code())
         .files("mkosi", &repository.join("image/mkosi"))?
         .files("units", &repository.join("units"))?
@@ -211,8 +237,9 @@ pub fn build_image(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs) -> Re
         .files("release", &inputs.release)?
         .input("release keys", &inputs.release_keys)
         .finish();
-    let folder =
-        cache.get_or_create("image", &key, EntryCheck::Listing, |folder| run_mkosi(cache, tools, inputs, folder))?;
+    let folder = cache.get_or_create("image", &key, EntryCheck::Listing, |folder| {
+        run_mkosi(cache, tools, inputs, toolkit.as_deref(), folder)
+    })?;
     Ok(OsImage { folder })
 }
 
@@ -261,11 +288,18 @@ fn list_mkosi_profiles(options: &ImageOptions) -> Vec<&'static str> {
         Platform::Vm => "vm",
         Platform::Metal => "metal",
     };
-    let further = [options.debug.then_some("debug"), (!options.dkms_packages.is_empty()).then_some("dkms")];
+    let has_dkms = !options.list_dkms_packages().is_empty();
+    let further = [options.debug.then_some("debug"), has_dkms.then_some("dkms"), options.nvidia.then_some("nvidia")];
     [platform].into_iter().chain(further.into_iter().flatten()).collect()
 }
 
-fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Path) -> Result<()> {
+fn run_mkosi(
+    cache: &Cache,
+    tools: &ToolsTree,
+    inputs: &ImageInputs,
+    toolkit: Option<&Path>,
+    folder: &Path,
+) -> Result<()> {
     let profiles = list_mkosi_profiles(&inputs.options);
     let name = inputs.options.name_platform() + if inputs.options.debug { ".debug" } else { "" };
     let work = cache.root().join("mkosi").join(name);
@@ -276,6 +310,10 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     let is_new_version = drop_outdated_packages(&work, inputs.options.version)?;
     let project = work.join("project");
     prepare_mkosi_project(&project, inputs)?;
+    if let Some(toolkit) = toolkit {
+        copy_tree(toolkit, &project.join("mkosi.extra"))?;
+        install_file(&toolkit.join(nvidia::MODULES_PATH), &folder.join(MODULES_FILE), 0o644)?;
+    }
     let output = work.join("output");
     recreate_folder(&output)?;
     let workspace = work.join("workspace");
@@ -300,8 +338,9 @@ fn run_mkosi(cache: &Cache, tools: &ToolsTree, inputs: &ImageInputs, folder: &Pa
     mkosi.env("SYSTEMD_REPART_MKFS_OPTIONS_VFAT", "-n ESP");
     let key = inputs.options.secure_boot.as_ref().map(|key| key.stage(cache, tools)).transpose()?;
     mkosi.args(list_mkosi_options(&inputs.options)).args(key.iter().flat_map(|key| key.list_mkosi_options()));
-    if !inputs.options.dkms_packages.is_empty() {
-        mkosi.arg(format!("--environment=DKMS_PACKAGES='{}'", inputs.options.dkms_packages.join(" ")));
+    let dkms_packages = inputs.options.list_dkms_packages();
+    if !dkms_packages.is_empty() {
+        mkosi.arg(format!("--environment=DKMS_PACKAGES='{}'", dkms_packages.join(" ")));
         mkosi.args(key.iter().map(|key| key.offer_to_build_scripts()));
     }
     mkosi.args(["--force", "build"]);
@@ -323,7 +362,7 @@ fn list_mkosi_options(options: &ImageOptions) -> Vec<String> {
     let lists = [
         ("kernel-command-line", &options.kernel_parameters),
         ("package", &options.packages),
-        ("build-package", &options.dkms_packages),
+        ("build-package", &options.list_dkms_packages()),
         ("kernel-initrd-modules", &options.drivers),
     ];
     let items = lists.iter().flat_map(|(option, items)| items.iter().map(move |item| format!("--{option}={item}")));
@@ -434,7 +473,7 @@ fn prepare_mkosi_project(project: &Path, inputs: &ImageInputs) -> Result<()> {
         let parent = sources.parent().context("a path without a parent")?;
         fs::create_dir_all(parent).with_context(|| format!("Cannot create {}", parent.display()))?;
         // The profile dkms names the same components.
-        let further = if inputs.options.dkms_packages.is_empty() { "" } else { " contrib non-free" };
+        let further = if inputs.options.list_dkms_packages().is_empty() { "" } else { " contrib non-free" };
         fs::write(&sources, mirrors.to_deb822(DEBIAN_SUITE, &format!("main non-free-firmware{further}")))
             .with_context(|| format!("Cannot write {}", sources.display()))?;
     }

@@ -22,6 +22,7 @@ pub mod host;
 pub mod image;
 pub mod installer;
 pub mod kubeboot_binary;
+mod nvidia;
 pub mod oci;
 pub mod os_upgrade;
 pub mod parallel;

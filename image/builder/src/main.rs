@@ -176,6 +176,9 @@ struct ImageArgs {
     /// packages may then be of contrib and non-free too
     #[arg(long = "dkms", value_name = "PACKAGE", value_parser = parse_name)]
     dkms_packages: Vec<String>,
+    /// Add NVIDIA's open driver, its libraries for CUDA, which are not free, and its container toolkit
+    #[arg(long)]
+    nvidia: bool,
     /// A further kernel module for the initrd, which leads to the disk; may be given several times
     #[arg(long = "driver", value_name = "MODULE", value_parser = parse_name)]
     drivers: Vec<String>,
@@ -342,6 +345,7 @@ impl ImageArgs {
             kernel_parameters: self.kernel_parameters.clone(),
             packages: self.packages.clone(),
             dkms_packages: self.dkms_packages.clone(),
+            nvidia: self.nvidia,
             drivers: self.drivers.clone(),
             secure_boot: key.map(|key| key.with_enrolment(self.select_enrolment())),
         })
@@ -507,7 +511,7 @@ fn write_image(cache: &Cache, args: BuildArgs, progress: &mut Progress) -> Resul
         }
     }
     let described = if output.is_dir() { output.join("installer.efi") } else { output.clone() };
-    write_sbom(&described, ("kubeboot-os", &version), release.packages, &image.packages()?)?;
+    write_sbom(&described, ("kubeboot-os", &version), image.add_modules(&release.packages)?, &image.packages()?)?;
     progress.finish_step("copy of the disk image");
     Ok(output)
 }

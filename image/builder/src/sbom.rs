@@ -32,9 +32,7 @@ impl Package {
 /// # Errors
 /// Go or cargo fails.
 pub fn list_release_packages(components: &Components) -> Result<BTreeSet<Package>> {
-    let mut go = Command::new("go");
-    go.env("GOTOOLCHAIN", "local").args(["version", "-m"]).args(list_programs(&components.files));
-    let mut packages = parse_go_modules(&capture_output(&mut go, "list the modules of the release's programs")?);
+    let mut packages = list_go_modules(&components.files)?;
     let mut cargo = Command::new("cargo");
     cargo.current_dir(crate::find_repository_root()).args(["tree", "--quiet", "--locked", "--package=kubeboot"]);
     cargo.args([
@@ -49,6 +47,13 @@ pub fn list_release_packages(components: &Components) -> Result<BTreeSet<Package
     };
     packages.extend(capture_output(&mut cargo, "list kubeboot's crates")?.lines().filter_map(parse_crate));
     Ok(packages)
+}
+
+/// Lists the modules that the programs among `files` name themselves.
+pub(crate) fn list_go_modules(files: &BTreeMap<String, PathBuf>) -> Result<BTreeSet<Package>> {
+    let mut go = Command::new("go");
+    go.env("GOTOOLCHAIN", "local").args(["version", "-m"]).args(list_programs(files));
+    Ok(parse_go_modules(&capture_output(&mut go, "list the modules of the programs")?))
 }
 
 /// Go fails at a file that is no program.

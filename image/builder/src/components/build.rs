@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use model::architecture::Architecture;
 
 use super::ComponentSource;
-use super::groups::{ComponentGroup, Program, SECONDARY};
+use super::groups::{ComponentGroup, NVIDIA_TOOLKIT, Program, SECONDARY};
 use super::overlay::{self, Overlay};
 use super::versions::KubernetesVersion;
 use crate::cache::{Cache, CacheKey, EntryCheck};
@@ -209,7 +209,10 @@ fn format_linker_flags(group: &ComponentGroup, kubernetes: &KubernetesVersion, v
             set(&format!("{package}.buildDate"), &released);
         }
     }
-    if group.cgo_packages.is_some() {
+    if group.name == NVIDIA_TOOLKIT.name {
+        // Its programs call functions of the driver's libraries, which they load only after their start.
+        flags.push_str(" -extldflags=-Wl,--export-dynamic,--unresolved-symbols=ignore-in-object-files,-z,lazy");
+    } else if group.cgo_packages.is_some() {
         flags.push_str(" -linkmode external -extldflags -static");
     }
     flags

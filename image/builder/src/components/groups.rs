@@ -62,7 +62,8 @@ pub struct ComponentGroup {
     pub programs: &'static [Program],
     /// Go build tags.
     pub tags: &'static [&'static str],
-    /// For groups that contain C code: the packages that the build machine needs. Their programs are linked statically.
+    /// For groups that contain C code: the packages that the build machine needs. Their programs are linked statically,
+    /// except NVIDIA's.
     pub cgo_packages: Option<&'static [&'static str]>,
     /// The variable that the linker sets to the version with a leading `v`. None if the sources contain the version.
     pub version_variable: Option<&'static str>,
@@ -140,6 +141,25 @@ pub(super) const EC2_METADATA_MOCK: ComponentGroup = ComponentGroup {
     cgo_packages: None,
     version_variable: None,
     version_command: ("ec2-metadata-mock", &["--version"]),
+};
+
+/// What gives containers NVIDIA's cards. No release has it, only an image with `--nvidia`.
+pub(super) const NVIDIA_TOOLKIT: ComponentGroup = ComponentGroup {
+    name: "nvidia",
+    module: "github.com/NVIDIA/nvidia-container-toolkit",
+    programs: &[
+        define_program("nvidia-cdi-hook", "github.com/NVIDIA/nvidia-container-toolkit/cmd/nvidia-cdi-hook", &[]),
+        define_program(
+            "nvidia-container-runtime",
+            "github.com/NVIDIA/nvidia-container-toolkit/cmd/nvidia-container-runtime",
+            &[],
+        ),
+        define_program("nvidia-ctk", "github.com/NVIDIA/nvidia-container-toolkit/cmd/nvidia-ctk", &[]),
+    ],
+    tags: &[],
+    cgo_packages: Some(&["gcc", "libc6-dev"]),
+    version_variable: Some("github.com/NVIDIA/nvidia-container-toolkit/internal/info.version"),
+    version_command: ("nvidia-ctk", &["--version"]),
 };
 
 /// Every group. The one that takes longest to build comes first.

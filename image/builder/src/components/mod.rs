@@ -146,6 +146,15 @@ pub fn build_ec2_metadata_mock(cache: &Cache) -> Result<PathBuf> {
     Ok(build_with_default_kubernetes(cache, &groups::EC2_METADATA_MOCK)?.join("ec2-metadata-mock"))
 }
 
+/// Returns the programs of NVIDIA's container toolkit by their paths below `/usr`. Builds them if the cache has none.
+pub(crate) fn build_nvidia_toolkit(cache: &Cache, architecture: Architecture) -> Result<BTreeMap<String, PathBuf>> {
+    let (group, kubernetes) = (&groups::NVIDIA_TOOLKIT, find_kubernetes_version(None)?);
+    let source = ComponentSource { architecture, ..ComponentSource::default() };
+    let version = build::read_pinned_version(group, &kubernetes)?;
+    let folder = build::build_group(cache, group, &kubernetes, &version, &source)?;
+    Ok(group.programs.iter().flat_map(|program| program.installed_files(&folder, None)).collect())
+}
+
 fn build_with_default_kubernetes(cache: &Cache, group: &ComponentGroup) -> Result<PathBuf> {
     let kubernetes = find_kubernetes_version(None)?;
     build::build_group(

@@ -160,7 +160,7 @@ impl ImageFiles<'_> {
             write_sbom(
                 path,
                 ("kubeboot-os", &options.version.to_string()),
-                self.release.packages.clone(),
+                image.add_modules(&self.release.packages)?,
                 &image.packages()?,
             )
         })?;

@@ -21,6 +21,7 @@ use model::release::ReleaseVersion;
 use model::release::manifest::{FORMAT, OsLevelRange, ReleaseManifest};
 use model::release::signature::KeyId;
 use model::release::timestamp::Timestamp;
+pub(crate) use notices::render_go_notices;
 pub use pause::build_pause;
 pub use size_table::render_size_table;
 

@@ -62,9 +62,20 @@ pub(super) fn build_notices(cache: &Cache, components: &Components, is_official:
             parts.insert(package.clone(), source.map_or(Ok(Vec::new()), |source| find_notices(&source, package))?);
         }
         fs::create_dir(folder.join("share"))?;
-        fs::write(folder.join(NOTICES_PATH), render_notices(&parts)?)?;
+        fs::write(folder.join(NOTICES_PATH), render_notices(INTRODUCTION, &parts)?)?;
         Ok(fs::write(folder.join(PACKAGES_PATH), serde_json::to_vec(&packages)?)?)
     })
+}
+
+/// Renders the notices of programs that consist of these Go modules, and are no part of a release.
+pub(crate) fn render_go_notices(modules: &BTreeSet<Package>) -> Result<String> {
+    let find = |module: &Package| {
+        let files = locate_go_module(module)?.map_or(Ok(Vec::new()), |source| find_notices(&source, module))?;
+        Ok((module.clone(), files))
+    };
+    let introduction =
+        "The programs contain these Go modules. The numbers refer to the licences and notices at the end.\n";
+    render_notices(introduction, &modules.iter().map(find).collect::<Result<_>>()?)
 }
 
 fn list_c_libraries(toolchain: &Toolchain) -> Result<BTreeMap<Package, Vec<PathBuf>>> {
@@ -146,12 +157,12 @@ fn is_notice(name: &str) -> bool {
 }
 
 /// Hundreds of parts have the same text, which stands only once.
-fn render_notices(parts: &BTreeMap<Package, Vec<PathBuf>>) -> Result<String> {
+fn render_notices(introduction: &str, parts: &BTreeMap<Package, Vec<PathBuf>>) -> Result<String> {
     let read = |file: &PathBuf| {
         let bytes = fs::read(file).with_context(|| format!("Cannot read {}", file.display()))?;
         anyhow::Ok(String::from_utf8_lossy(&bytes).replace('\r', "").trim().to_owned())
     };
-    let (mut texts, mut notices) = (vec![read(&find_repository_root().join("LICENSE"))?], format!("{INTRODUCTION}\n"));
+    let (mut texts, mut notices) = (vec![read(&find_repository_root().join("LICENSE"))?], format!("{introduction}\n"));
     for (Package { kind, name, version }, files) in parts {
         let mut numbers = BTreeSet::new();
         for text in files.iter().map(read).collect::<Result<Vec<_>>>()? {
@@ -187,7 +198,7 @@ mod tests {
         }
         let parts = ["a", "b", "c"].map(|name| Package::new("golang", name, "v1"));
         let parts = parts.map(|it| (it.clone(), find_notices(&folder.path().join(&it.name), &it).unwrap()));
-        let notices = render_notices(&parts.into()).unwrap();
+        let notices = render_notices(INTRODUCTION, &parts.into()).unwrap();
         assert!(
             notices.contains("golang a v1: [2] [3]\ngolang b v1: [2]\ngolang c v1: its source names its licence\n")
         );

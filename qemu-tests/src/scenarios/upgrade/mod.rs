@@ -24,9 +24,9 @@ mod settings;
 pub(super) mod surroundings;
 mod test_releases;
 mod unattended;
+mod variants;
 pub(super) mod web_server;
 mod years;
-mod zfs;
 
 use std::time::Duration;
 
@@ -261,7 +261,12 @@ pub const SCENARIOS: &[Scenario] = &[
     define_rollouts(
         "ZFS: the dataset of a pod outlasts an OS image of its variant, under Secure Boot",
         2,
-        zfs::check_variant,
+        variants::check_zfs,
+    ),
+    define_rollouts(
+        "NVIDIA: the driver loads under Secure Boot and finds no card, and its runtime runs a pod",
+        2,
+        variants::check_nvidia,
     ),
     {
         let name = "A worker of arm64 joins an x86-64 founder, swaps with it, takes an OS image and rolls back";

@@ -39,7 +39,7 @@ const COMMITTED: &str = "settings: committed";
 pub(super) const ROLLED_BACK: &str = "settings: rolled back";
 
 /// How long a node may take to get a revision while no command waits for it.
-const REVISION_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const REVISION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns a part of the text with keys for these nodes only. It must follow the keys for all nodes.
 pub(super) fn render_part(nodes: &[&str], keys: &str) -> String {
