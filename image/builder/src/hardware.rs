@@ -86,6 +86,15 @@ impl Hardware {
         if self.chipset == Chipset::Virt { Architecture::Arm64 } else { Architecture::Amd64 }
     }
 
+    /// Returns QEMU's option and its value for the first serial port, which leads to the character device `console`.
+    #[must_use]
+    pub fn describe_console_port(&self) -> (&'static str, &'static str) {
+        match self.architecture() {
+            Architecture::Amd64 => ("-device", "isa-serial,chardev=console,index=0"),
+            Architecture::Arm64 => ("-serial", "chardev:console"),
+        }
+    }
+
     /// Returns the paths of the firmware and of its empty variables in the tools tree.
     pub(crate) fn list_firmware_files(&self) -> [&'static str; 2] {
         match self.chipset {

@@ -189,11 +189,10 @@ impl MachineConfig {
         arguments.option("-device", "virtio-rng-pci").option("-device", "i6300esb").option("-action", "watchdog=reset");
         let folder = escape_commas(&self.folder.display().to_string());
         let console = format!("file,id=console,path={folder}/{CONSOLE_LOG},append=on");
-        let ((option, console_port), report_port, screen) = match self.hardware.architecture() {
-            Architecture::Amd64 => {
-                (("-device", "isa-serial,chardev=console,index=0"), "isa-serial,chardev=report,index=1", "VGA")
-            }
-            Architecture::Arm64 => (("-serial", "chardev:console"), "pci-serial,chardev=report", "virtio-gpu-pci"),
+        let (option, console_port) = self.hardware.describe_console_port();
+        let (report_port, screen) = match self.hardware.architecture() {
+            Architecture::Amd64 => ("isa-serial,chardev=report,index=1", "VGA"),
+            Architecture::Arm64 => ("pci-serial,chardev=report", "virtio-gpu-pci"),
         };
         if self.hardware.has_serial_console {
             arguments.option("-chardev", console).option(option, console_port);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::scenario::{ONE_MACHINE, Requirements, Scenario, Schedule};
 use crate::test_image::TestRelease;
 
+mod arm64;
 mod lacp;
 mod media;
 mod network;
@@ -54,5 +55,11 @@ pub const SCENARIOS: &[Scenario] = &[
         "Bare metal: an encrypted /var outlasts a signed OS image and its rollback",
         SLOW,
         secure_boot::check_upgrade,
+    ),
+    define(
+        "A server of arm64 installs from a CD, and founds a cluster",
+        // It builds all of arm64, and needs no image of x86-64 for bare metal.
+        Requirements { firmware: true, timeout: Duration::from_secs(200 * 60), ..ONE_MACHINE },
+        arm64::check_founder_from_cd,
     ),
 ];

@@ -121,15 +121,14 @@ impl Server {
 
     pub(crate) fn start(&self, env: &mut TestEnvironment) -> Result<RunningServer> {
         let (cache, folder) = (Cache::open()?, env.create_boot_folder()?);
-        let tools = ToolsTree::ensure(&cache)?;
+        let tools = ToolsTree::ensure_for(&cache, self.hardware.architecture())?;
         let (log, input) = (folder.join("console.log"), folder.with_extension("keyboard"));
         nix::unistd::mkfifo(&input, nix::sys::stat::Mode::S_IRWXU)?;
         // With a reader of its own, the pipe opens at once.
         let keyboard = File::options().read(true).write(true).open(&input)?;
         let console = format!("file,id=console,append=on,path={},input-path={}", log.display(), input.display());
-        let mut arguments = ["-no-reboot", "-chardev", &console, "-device", "isa-serial,chardev=console,index=0"]
-            .map(str::to_owned)
-            .to_vec();
+        let (option, port) = self.hardware.describe_console_port();
+        let mut arguments = ["-no-reboot", "-chardev", &console, option, port].map(str::to_owned).to_vec();
         for card in 0..self.cards {
             let tap = env.network.add_tap(self.index + 16 * card)?;
             let order = if card == 0 && self.boots_from_network { ",bootindex=0" } else { "" };
