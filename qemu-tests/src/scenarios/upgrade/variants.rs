@@ -71,6 +71,13 @@ pub(super) fn check_nvidia(env: &mut TestEnvironment) -> Result<()> {
                   systemctl show --property=Result nvidia-devices; nvidia-ctk cdi generate 2>&1 || true";
     let expected = ["[integrity]", "No NVIDIA GPU found", "Result=exec-condition", "Driver Not Loaded"];
     check_contains(&cluster.run_script(script)?, &expected)?;
+    // What the unit would go on with.
+    let script = "nvidia-modprobe --version; modinfo --field=signer nvidia-current-open-uvm; nvidia-smi 2>&1 || true; \
+                  ls /usr/lib/firmware/nvidia/*";
+    check_contains(
+        &cluster.run_script(script)?,
+        &["nvidia-modprobe", "kubeboot", "NVIDIA-SMI has failed", "gsp_tu10x.bin"],
+    )?;
 
     let query = ["get", "runtimeclasses", "--output=jsonpath={.items[*].handler}"];
     cluster.kubectl.wait_for_output("the RuntimeClass", REVISION_TIMEOUT, &query, |handlers| handlers == "nvidia")?;
