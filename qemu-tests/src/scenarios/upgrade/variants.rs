@@ -67,17 +67,20 @@ pub(super) fn check_nvidia(env: &mut TestEnvironment) -> Result<()> {
     let image =
         build_image_with_release(&cache, &ToolsTree::ensure(&cache)?, &release, &options, &mut Progress::start())?;
     let cluster = start_cluster(env, &image, &["kubeboot.containerd.runtimes=nvidia=nvidia-container-runtime"])?;
-    let script = "cat /sys/kernel/security/lockdown; dmesg | grep NVRM; systemctl is-system-running --wait; \
-                  systemctl show --property=Result nvidia-devices; nvidia-ctk cdi generate 2>&1 || true";
-    let expected = ["[integrity]", "No NVIDIA GPU found", "Result=exec-condition", "Driver Not Loaded"];
-    check_contains(&cluster.run_script(script)?, &expected)?;
-    // What the unit would go on with.
-    let script = "nvidia-modprobe --version; modinfo --field=signer nvidia-current-open-uvm; nvidia-smi 2>&1 || true; \
-                  ls /usr/lib/firmware/nvidia/*";
-    check_contains(
-        &cluster.run_script(script)?,
-        &["nvidia-modprobe", "kubeboot", "NVIDIA-SMI has failed", "gsp_tu10x.bin"],
-    )?;
+    for (command, expected) in [
+        ("cat /sys/kernel/security/lockdown", "[integrity]"),
+        ("dmesg", "No NVIDIA GPU found"),
+        ("systemctl status nvidia-devices", "Result: exec-condition"),
+        ("systemctl list-units --failed", "\n0 loaded units"),
+        // What the unit would go on with.
+        ("nvidia-modprobe --version", "nvidia-modprobe:  version"),
+        ("modinfo --field=signer nvidia-current-open-uvm", "kubeboot"),
+        ("ls /usr/lib/firmware/nvidia/*", "gsp_tu10x.bin"),
+        ("nvidia-smi", "NVIDIA-SMI has failed"),
+        ("nvidia-ctk cdi generate", "Driver Not Loaded"),
+    ] {
+        check_contains(&cluster.run_script(&format!("{command} 2>&1 || true"))?, &[expected])?;
+    }
 
     let query = ["get", "runtimeclasses", "--output=jsonpath={.items[*].handler}"];
     cluster.kubectl.wait_for_output("the RuntimeClass", REVISION_TIMEOUT, &query, |handlers| handlers == "nvidia")?;
