@@ -9,6 +9,7 @@ use model::paths;
 use nix::libc;
 use nix::sys::termios;
 
+use crate::sys::linux_only;
 use crate::sys::root::SystemRoot;
 
 /// Opens every console, `/dev/console` first.
@@ -36,12 +37,14 @@ pub fn open_other_consoles(root: &SystemRoot) -> Vec<File> {
 /// 9600 baud. A port that the machine lacks has no attributes.
 fn open_serial_port(root: &SystemRoot, name: &str) -> io::Result<File> {
     let port = open_terminal(root, name)?;
-    let mut attributes = termios::tcgetattr(&port)?;
-    // The libc crate binds `cfsetspeed` to a versioned symbol, which a static glibc does not have.
-    attributes.control_flags.remove(termios::ControlFlags::CBAUD);
-    attributes.control_flags.insert(termios::ControlFlags::from_bits_retain(libc::B115200));
-    termios::tcsetattr(&port, termios::SetArg::TCSANOW, &attributes)?;
-    Ok(port)
+    linux_only!({
+        let mut attributes = termios::tcgetattr(&port)?;
+        // The libc crate binds `cfsetspeed` to a versioned symbol, which a static glibc does not have.
+        attributes.control_flags.remove(termios::ControlFlags::CBAUD);
+        attributes.control_flags.insert(termios::ControlFlags::from_bits_retain(libc::B115200));
+        termios::tcsetattr(&port, termios::SetArg::TCSANOW, &attributes)?;
+        Ok(port)
+    })
 }
 
 /// Opens the first virtual terminal, if the machine has a screen that shows it.
