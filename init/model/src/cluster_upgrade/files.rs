@@ -179,6 +179,12 @@ impl Rollout {
         missing
     }
 
+    /// Lists the files that are no node's own. At the nodes' version, nothing else shows that a file is the wrong one.
+    pub(super) fn list_unused_files(&self, nodes: &[ClusterNode]) -> impl Iterator<Item = &RolloutFile> {
+        let used: BTreeSet<_> = nodes.iter().filter_map(|node| Some(self.find_node_file(node)?.digest)).collect();
+        self.list_files().filter(move |file| !used.contains(&file.digest))
+    }
+
     /// Lets one node try each file before others get it. A file that passes says nothing about another.
     pub(super) fn limit_untried_files(
         &self,

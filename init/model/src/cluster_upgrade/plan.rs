@@ -209,6 +209,8 @@ fn list_notes(rollout: &Rollout, object: &UpgradeObject, nodes: &[ClusterNode]) 
             previous.format_minor()
         ));
     }
+    let unused = rollout.list_unused_files(nodes).map(RolloutFile::target);
+    notes.extend(unused.map(|target| format!("NO NODE takes the file for {target}. It serves only later machines.")));
     notes.extend(describe_image_changes(rollout, nodes));
     let factory = rollout.file.manifest.version;
     if rollout.is_os_image() && list_reports(nodes).any(|(_, report)| report.version < factory) {

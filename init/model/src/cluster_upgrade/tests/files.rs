@@ -135,6 +135,15 @@ fn plan_first_names_the_workers_without_a_file_and_a_later_command_adds_it() {
 }
 
 #[test]
+fn plan_names_a_file_that_no_node_takes() {
+    let mut cluster = Cluster::with_platforms(SAME_MINOR, ["vm-arm64"; 7]);
+    assert!(!cluster.start_files("arm64").contains("NO NODE"));
+    cluster.follow(9);
+    assert!(cluster.start_files("amd64").contains("\nNO NODE takes the file for amd64."));
+    assert_eq!(cluster.follow(9), "");
+}
+
+#[test]
 fn control_plane_without_a_file_and_files_that_differ_are_refused() {
     let mut cluster = Cluster::with_platforms(SAME_MINOR, MIXED);
     assert_eq!(cluster.list_rules("amd64"), ["architecture"]);
