@@ -211,17 +211,23 @@ fn get_image(args: &GetArgs) -> Result<(), CommandError> {
         (export, source, Some(download.clone()))
     };
     let name = args.out.to_string_lossy();
-    export.finish(&source, credential.as_ref()).map_err(|error| {
+    // The channel vouches for its files. A user's disk of any architecture converts, unless a flag names one.
+    let is_ova = matches!(conversion, Conversion::Disk(DiskFormat::Ova, _));
+    let expected = args.source.arch.or(is_ova.then_some(Architecture::Amd64)).filter(|_| download.is_none());
+    export.finish(&source, credential.as_ref(), expected).map_err(|error| {
         CommandError::new(Exit::Failure, SUMMARY, error.context(&name), "see to that, and run the command again.")
     })?;
     let (os, release) = (download.as_ref().and_then(|it| it.os), download.map(|it| it.release));
-    let mut text =
-        os.zip(release).map_or(format!("{name}\n"), |(os, release)| format!("{name}: os-{os} with {release}\n"));
+    let architecture = release.map(|_| args.source.architecture());
+    let mut text = match (os, release, architecture) {
+        (Some(os), Some(release), Some(architecture)) => format!("{name}: os-{os} with {release} for {architecture}\n"),
+        _ => format!("{name}\n"),
+    };
     if credential.is_some() {
         text += "It holds your settings and any token in them, so only you can read it. A server that offers it needs that right too.\n";
     }
     if matches!(args.format, Conversion::Disk(_, None)) && args.size.is_none() {
         text += &format!("A node needs {} GiB: put the image on a larger disk, or give --size.\n", DiskSize::MIN.0);
     }
-    print_result(args.output, &json!({"file": name, "os": os, "release": release}), &text)
+    print_result(args.output, &json!({"file": name, "os": os, "release": release, "architecture": architecture}), &text)
 }

@@ -5,7 +5,8 @@ use std::io::{self, Read, Seek as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use model::disk_image::DiskSize;
+use model::architecture::Architecture;
+use model::disk_image::{DiskSize, pe};
 
 use crate::sys::error::HostError;
 
@@ -32,9 +33,18 @@ pub fn unpack_disk(mut image: &File, disk: &File, size: Option<DiskSize>) -> Res
         _ => copy_sparsely(image.take(limit.bytes() + 1), disk)?,
     };
     if length > limit.bytes() {
-        return Err(HostError::unexpected(format!("the image has more than {} GiB", limit.0)));
+        let error = HostError::unexpected(format!("the image has more than {} GiB", limit.0));
+        return Err(error.advise("Give a larger --size, or for a cluster --disk-size"));
     }
     Ok(disk.set_len(size.map_or(length, DiskSize::bytes))?)
+}
+
+/// Checks the architecture of a disk's unified kernel image.
+pub fn check_architecture(kernel: &[u8], expected: Architecture) -> Result<(), HostError> {
+    match pe::find_architecture(kernel).filter(|found| *found != expected) {
+        Some(found) => Err(HostError::unexpected(format!("the image is for {found}, and needs --arch {found}"))),
+        None => Ok(()),
+    }
 }
 
 /// Returns the number of bytes. The file lacks the zeros at their end.

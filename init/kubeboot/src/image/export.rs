@@ -7,13 +7,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use model::architecture::Architecture;
 use model::disk_image::user_data::{ESP_PATH, add_to_boot_script};
 use model::disk_image::{DiskFormat, DiskSize, InstallerFormat};
 use model::sources::SecretBytes;
 
 use crate::image::convert::{RAW_DISK, convert_disk, name_converter};
-use crate::image::disk::{copy_sparsely, create_private_file, unpack_disk};
-use crate::image::fat::write_to_esp;
+use crate::image::disk::{check_architecture, copy_sparsely, create_private_file, unpack_disk};
+use crate::image::fat::{read_kernel_image, write_to_esp};
 use crate::sys::error::{Context, HostError};
 use crate::sys::files::flush::flush_file;
 use crate::sys::files::{self, derive_temp_path};
@@ -61,8 +62,14 @@ impl ImageExport {
         Ok(ImageExport { target, work, conversion, _lock: lock })
     }
 
-    /// Makes the image of `source`, with the settings in `credential`, and gives it its name.
-    pub fn finish(self, source: &File, credential: Option<&SecretBytes>) -> Result<(), HostError> {
+    /// Makes the image of `source`, with the settings in `credential`, and gives it its name. A disk whose kernel has
+    /// another architecture than `expected` is refused.
+    pub fn finish(
+        self,
+        source: &File,
+        credential: Option<&SecretBytes>,
+        expected: Option<Architecture>,
+    ) -> Result<(), HostError> {
         // Only settings can be secret. A web server or a hypervisor must be able to read any other image.
         let mode = if credential.is_some() { 0o600 } else { 0o644 };
         if self.conversion == Conversion::Installer(InstallerFormat::Netboot) {
@@ -73,6 +80,11 @@ impl ImageExport {
         match self.conversion {
             Conversion::Disk(_, size) => unpack_disk(source, &image, size)?,
             _ => image.set_len(copy_sparsely(source, &image)?)?,
+        }
+        if let Some(expected) = expected
+            && let Ok(kernel) = read_kernel_image(&image)
+        {
+            check_architecture(&kernel, expected)?;
         }
         credential.map_or(Ok(()), |credential| write_to_esp(&image, ESP_PATH, credential))?;
         // An archive stores the mode of the disk in it.

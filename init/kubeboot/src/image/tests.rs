@@ -9,6 +9,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use model::architecture::Architecture;
 use model::disk_image::{DiskFormat, DiskSize, InstallerFormat};
 use model::release::channel::{ChannelDownload, ChannelIndex};
 use model::release::manifest::Digest;
@@ -168,7 +169,7 @@ fn export(folder: &Path, source: &str, conversion: Conversion, settings: Option<
     let (target, credential) = (folder.join("out"), settings.map(|text| text.as_bytes().to_vec().into()));
     let export = ImageExport::begin(&target, conversion).unwrap();
     export
-        .finish(&File::open(folder.join(source)).unwrap(), credential.as_ref())
+        .finish(&File::open(folder.join(source)).unwrap(), credential.as_ref(), None)
         .map(|()| target)
         .map_err(|it| it.to_string())
 }
@@ -189,6 +190,27 @@ fn settings_land_on_an_esp_that_other_programs_accept() {
     let script = "mtype -i out@@1M ::loader/credentials/kubeboot.config.cred
                   dd if=out of=esp bs=1M skip=1 count=40 status=none; fsck.vfat -n esp >&2";
     assert_eq!(run_shell(folder, script), "role: init");
+}
+
+#[test]
+fn disk_of_another_architecture_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    fs::write(folder.join("kernel"), [&[0; 0x3c][..], b"\x40\0\0\0PE\0\0\x64\xaa"].concat()).unwrap();
+    run_shell(
+        folder,
+        "truncate -s 42M disk; echo 'start=2048, size=81920, type=uefi' | sfdisk --quiet --label gpt disk
+         mkfs.vfat -F 32 -s 1 --offset 2048 disk 40960; mmd -i disk@@1M ::EFI ::EFI/Linux
+         mcopy -i disk@@1M kernel ::EFI/Linux/kubeboot_1.efi",
+    );
+    let export = |expected| {
+        let export = ImageExport::begin(&folder.join("out"), Conversion::Disk(DiskFormat::Raw, None)).unwrap();
+        export.finish(&File::open(folder.join("disk")).unwrap(), None, Some(expected)).map_err(|it| it.to_string())
+    };
+    assert!(export(Architecture::Amd64).unwrap_err().contains("the image is for arm64"));
+    assert!(!folder.join("out").exists());
+    export(Architecture::Arm64).unwrap();
+    run_shell(folder, "cmp disk out");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use model::local_cluster::firmware::FlashImage;
 use model::local_cluster::{LocalCluster, PlannedCluster, network, qemu};
 use zeroize::Zeroizing;
 
-use crate::image::disk::{create_private_file, unpack_disk};
+use crate::image::disk::{check_architecture, create_private_file, unpack_disk};
 use crate::image::fat::{format_volume, read_kernel_image};
 use crate::local_cluster::access::KEY_FILE;
 use crate::local_cluster::{ClusterFolder, locate_clusters, locate_unfinished};
@@ -94,9 +94,7 @@ fn fill_folder(cluster: &mut ClusterFolder, parts: &ClusterParts<'_>) -> Result<
 fn extract_kernel(cluster: &mut ClusterFolder, is_direct: bool) -> Result<(), HostError> {
     let program =
         read_kernel_image(&File::options().read(true).write(true).open(cluster.machine(0).0.join(qemu::DISK))?)?;
-    if let Some(found) = pe::find_architecture(&program).filter(|found| *found != cluster.record.architecture) {
-        return Err(HostError::unexpected(format!("the image is for {found}, and needs --arch {found}")));
-    }
+    check_architecture(&program, cluster.record.architecture)?;
     let find = |name| {
         pe::find_section(&program, name).ok_or_else(|| HostError::unexpected(format!("its kernel has no {name}")))
     };
