@@ -10,7 +10,7 @@ use image_builder::kubeboot_binary::check_kubeboot;
 use image_builder::tools_tree::ToolsTree;
 use model::architecture::Architecture;
 
-use super::{ONE_PASSED, SkippedCheckError, cargo_command};
+use super::{CheckOptions, ONE_PASSED, SkippedCheckError, cargo_command};
 use crate::summary::TestCounts;
 
 const MACOS_TARGET: &str = "aarch64-apple-darwin";
@@ -18,9 +18,12 @@ const MACOS_TARGET: &str = "aarch64-apple-darwin";
 const RUST_VERSION: &str = "1.96.0";
 
 /// Type-checks kubeboot and its libraries for macOS. Compiling the C of aws-lc and zstd, and linking would need Apple's SDK.
-pub(super) fn check_macos_build() -> Result<TestCounts> {
+pub(super) fn check_macos_build(options: CheckOptions) -> Result<TestCounts> {
     let root = Cache::open()?.root().join(format!("rust-{RUST_VERSION}"));
     if !root.join("lib/rustlib").join(MACOS_TARGET).exists() {
+        if !options.is_long {
+            return Err(SkippedCheckError("the cache has no Rust for macOS; --long gets it").into());
+        }
         remove_directory(&root)?;
         let mut download = Command::new("micromamba");
         download.args(["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel", "conda-forge"]);

@@ -90,6 +90,7 @@ pub const CHECKS: &[Check] = &[
     new_check("actionlint reports nothing", |_| workflow::run_actionlint()),
     new_check("Clippy reports nothing", linters::run_clippy),
     new_check("kubeboot type-checks for arm64", |_| admin_builds::check_arm64_build()),
+    new_check("kubeboot type-checks for macOS", admin_builds::check_macos_build),
     new_unit_test_check("Every crate's own tests pass", |_| run_unit_tests()),
     new_check("systemd accepts the unit files", |_| unit_files::verify_unit_files()),
     new_check("Bonds, VLANs and bridges are rendered as by netplan", |_| netplan::compare_with_netplan()),
@@ -197,7 +198,6 @@ pub const CHECKS: &[Check] = &[
         needs_release_programs: true,
         ..new_check("", |_| check_reproducible_build())
     },
-    Check { is_long: true, ..new_check("kubeboot type-checks for macOS", |_| admin_builds::check_macos_build()) },
     Check {
         is_long: true,
         ..new_check("cargo installs kubeboot from a path and from git", |_| admin_builds::check_cargo_install())
