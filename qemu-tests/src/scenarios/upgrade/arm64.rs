@@ -19,6 +19,7 @@ use crate::scenarios::join::FOUNDER;
 use crate::scenarios::upgrade::cluster::{REFUSED, UpgradeCluster, check_order};
 use crate::scenarios::upgrade::day_two::WORKER;
 use crate::scenarios::upgrade::os_image::build_image_and_upgrade;
+use crate::scenarios::upgrade::settings::{await_max_pods, roll_out};
 use crate::scenarios::upgrade::test_releases::{build_release, describe_build};
 use crate::wait::{PollOutcome, await_condition};
 use crate::{disk, oci, volumes};
@@ -49,7 +50,10 @@ pub(super) fn check_mixed_cluster(env: &mut TestEnvironment) -> Result<()> {
     check_screen_shows_text(&mut *cluster.machine)?;
     check_pods(cluster)?;
     check_release(cluster, &founders_release, &workers_release.to_string_lossy())?;
-    check_os_image(cluster, &next_image)
+    roll_out(cluster, "kubelet.config.maxPods = 200\n")?;
+    await_max_pods(cluster, WORKER, 200)?;
+    check_os_image(cluster, &next_image)?;
+    await_max_pods(cluster, WORKER, 200)
 }
 
 fn check_pods(cluster: &UpgradeCluster) -> Result<()> {

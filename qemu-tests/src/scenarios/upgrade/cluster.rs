@@ -10,7 +10,7 @@ use model::slots::SlotState;
 use model::timeline::EventKind;
 use model::token::NodeRole;
 use model::upgrade::status::ReleaseStatus;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::kubectl::Kubectl;
 use crate::machine::{Machine, MachineSpec, StartMethod, report_channel};
@@ -190,6 +190,19 @@ impl<'a, 'lab> UpgradeCluster<'a, 'lab> {
         self.machine.wait_until_stopped(STOP_TIMEOUT)?;
         self.restart_if_stopped()?;
         self.measure_boot()
+    }
+
+    /// Resets the machine under test, and leaves it off. Its name is then free, and its spec has a new token.
+    pub(super) fn reset_removed_worker(&mut self, flags: &[&str]) -> Result<()> {
+        let (client, key) = (&self.client, &self.key);
+        client.run_ok_at(self.spec.network_index, key, &[&["reset", "--yes", "--reboot"], flags].concat())?;
+        self.machine.wait_until_stopped(STOP_TIMEOUT)?;
+        client.run_ok(key, &["node", "free-name", &self.spec.name])?;
+        let created: Value = client.run_ok(key, &["token", "create", "--output=json"])?.parse()?;
+        let token = created["token"].as_str().context("token create printed no token")?;
+        self.spec.credentials.retain(|(credential, _)| credential != "kubeboot.token");
+        self.spec.credentials.push(("kubeboot.token".into(), token.as_bytes().to_vec()));
+        Ok(())
     }
 
     /// Returns the seconds from the start of this boot until the machine was healthy.

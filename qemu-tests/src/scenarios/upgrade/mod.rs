@@ -259,7 +259,7 @@ pub const SCENARIOS: &[Scenario] = &[
         os_image::check_images,
     ),
     define_rollouts(
-        "ZFS: the dataset of a pod outlasts an OS image of its variant, under Secure Boot",
+        "ZFS: the dataset of a pod outlasts an OS image of its variant and a reset, under Secure Boot",
         2,
         variants::check_zfs,
     ),

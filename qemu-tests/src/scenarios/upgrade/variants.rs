@@ -17,6 +17,7 @@ use crate::disk;
 use crate::machine::{MachineSpec, StartMethod, Volume};
 use crate::oci::BUSYBOX_IMAGE;
 use crate::scenario::{OUTPUT_TIMEOUT, TestEnvironment, check_contains};
+use crate::scenarios::join::await_node_ready;
 use crate::scenarios::metal::secure_boot::create_signing_key;
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
 use crate::scenarios::upgrade::day_two::WORKER;
@@ -112,10 +113,18 @@ pub(super) fn check_zfs(env: &mut TestEnvironment) -> Result<()> {
         &["NO FILE for vm,", "node-1: install is done", "has ended"],
     )?;
     cluster.await_rollout(&["node-1 worker 1.37.2-1 os-2 done"])?;
-    check_contains(
-        &run_pod(cluster, "cat /data/note; grep /data /proc/mounts")?,
-        &["kept by ZFS", "tank/data /data zfs"],
-    )
+    check_dataset(cluster)?;
+
+    cluster.run_on_founder(&["node", "remove", WORKER], 0, &[])?;
+    cluster.reset_removed_worker(&[])?;
+    cluster.restart_if_stopped()?;
+    await_node_ready(&cluster.kubectl, WORKER, &*cluster.machine)?;
+    check_dataset(cluster)
+}
+
+fn check_dataset(cluster: &UpgradeCluster) -> Result<()> {
+    let output = run_pod(cluster, "cat /data/note; grep /data /proc/mounts")?;
+    check_contains(&output, &["kept by ZFS", "tank/data /data zfs"])
 }
 
 /// Runs a script in a new pod that has the dataset as `/data`.

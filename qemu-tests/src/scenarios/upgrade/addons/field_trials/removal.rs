@@ -1,10 +1,9 @@
 //! The removal and the reset of a node that has a volume.
 
-use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use anyhow::{Result, ensure};
 
 use super::Trial;
-use crate::scenario::{STOP_TIMEOUT, check_contains};
+use crate::scenario::check_contains;
 use crate::scenarios::join::await_node_ready;
 use crate::scenarios::upgrade::addons::start_pod;
 use crate::scenarios::upgrade::addons::storage::claim_volume;
@@ -28,14 +27,7 @@ fn check_return_with_volume(cluster: &mut UpgradeCluster) -> Result<()> {
     // The machine has no API server now.
     cluster.run(&["reset"], 2, &["DELETED", "default/only-copy", "16 MiB", "expected a terminal"])?;
 
-    let (client, key) = (&cluster.client, &cluster.key);
-    client.run_ok_at(cluster.spec.network_index, key, &["reset", "--keep-volumes", "--yes", "--reboot"])?;
-    cluster.machine.wait_until_stopped(STOP_TIMEOUT)?;
-    client.run_ok(key, &["node", "free-name", &name])?;
-    let created: Value = client.run_ok(key, &["token", "create", "--output=json"])?.parse()?;
-    let token = created["token"].as_str().context("token create printed no token")?;
-    cluster.spec.credentials.retain(|(credential, _)| credential != "kubeboot.token");
-    cluster.spec.credentials.push(("kubeboot.token".into(), token.as_bytes().to_vec()));
+    cluster.reset_removed_worker(&["--keep-volumes"])?;
     // Only what the reset has kept can give the machine its name.
     cluster.spec.kernel_parameters.retain(|parameter| !parameter.starts_with("kubeboot.name="));
     cluster.restart_if_stopped()?;
