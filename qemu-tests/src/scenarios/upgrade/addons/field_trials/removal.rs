@@ -8,6 +8,7 @@ use crate::scenarios::join::await_node_ready;
 use crate::scenarios::upgrade::addons::start_pod;
 use crate::scenarios::upgrade::addons::storage::claim_volume;
 use crate::scenarios::upgrade::cluster::UpgradeCluster;
+use crate::wait::CONDITION_TIMEOUT;
 
 pub(super) const CASES: &[Trial] =
     &[("a removed worker returns with its name, its volume and its quota", check_return_with_volume)];
@@ -34,6 +35,9 @@ fn check_return_with_volume(cluster: &mut UpgradeCluster) -> Result<()> {
     await_node_ready(&cluster.kubectl, &name, &*cluster.machine)?;
 
     let kubectl = &cluster.kubectl;
+    // A drain ends when a pod has stopped. Its object can outlast that, and would swallow the new pod.
+    let query = ["get", "pod", CLAIM, "--ignore-not-found", "--output=name"];
+    kubectl.wait_for_output("the evicted pod to be deleted", CONDITION_TIMEOUT, &query, str::is_empty)?;
     start_pod(kubectl, &pod)?;
     check_contains(&kubectl.exec(CLAIM, &["cat", "/data/table"])?, &["rows"])?;
     let write = kubectl.exec(CLAIM, &["dd", "if=/dev/zero", "of=/data/file", "bs=1M", "count=24", "conv=fsync"]);
