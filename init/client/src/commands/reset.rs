@@ -78,7 +78,8 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
         target.node().map_or("kubeboot reset".to_owned(), |node| format!("kubeboot {context}--node {node} reset"));
     let keep_volumes = args.keep_volumes;
     let volumes = if args.cancel { None } else { announce_volumes(&node, keep_volumes)? };
-    let host_paths = if args.cancel || keep_volumes { Some(Vec::new()) } else { announce_host_paths(&node) };
+    let (host_paths, unlisted) =
+        if args.cancel || keep_volumes { (Some(Vec::new()), 0) } else { announce_host_paths(&node) };
     let announced = if args.cancel { None } else { announce_departure(&node) };
     let outlook = node.outlook.unwrap_or_default();
     let next_boot = (!args.cancel).then(|| outlook.describe(keep_volumes)).inspect(|text| eprintln!("{text}"));
@@ -114,7 +115,7 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
         _ => text,
     };
     let marker = select_reset_marker(keep_volumes);
-    let result = json!({"reset": state, "request": marker, "keep-volumes": keep_volumes, "volumes": volumes, "deleted-paths": host_paths, "etcd": etcd, "next-boot": next_boot});
+    let result = json!({"reset": state, "request": marker, "keep-volumes": keep_volumes, "volumes": volumes, "deleted-paths": host_paths, "unlisted-deleted-paths": unlisted, "etcd": etcd, "next-boot": next_boot});
     let next_steps = if keep_volumes && !outlook.founds_cluster(true) { RETURN_STEPS } else { "" };
     output::print_result(args.output, &result, &format!("{text}\n{next_steps}"))
 }
@@ -141,10 +142,10 @@ fn announce_volumes(node: &ResetTarget, keep_volumes: bool) -> Result<Option<Vec
     Ok(volumes)
 }
 
-fn announce_host_paths(node: &ResetTarget) -> Option<Vec<String>> {
-    let names = node.host_paths.clone();
-    eprint!("{}", describe_reset_host_paths(names.as_deref()));
-    names
+fn announce_host_paths(node: &ResetTarget) -> (Option<Vec<String>>, usize) {
+    let (names, unlisted) = (node.host_paths.clone(), node.unlisted_host_paths.unwrap_or(0));
+    eprint!("{}", describe_reset_host_paths(names.as_deref(), unlisted));
+    (names, unlisted)
 }
 
 /// Says on standard error what the reset does to etcd, and returns that.

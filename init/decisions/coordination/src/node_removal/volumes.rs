@@ -27,22 +27,22 @@ pub fn describe_reset_volumes(folders: Option<&[VolumeFolder]>, keep_volumes: bo
     deleted + &format_list(heading, folders.iter().filter(is_kept))
 }
 
-/// Sorts the entries of `/mnt` and `/srv`, and counts those that are too many to name.
-pub fn shorten_host_paths(mut names: Vec<String>) -> Vec<String> {
+/// Sorts the entries of `/mnt` and `/srv`. Returns the first ones, and the number of those that are too many to name.
+pub fn shorten_host_paths(mut names: Vec<String>) -> (Vec<String>, usize) {
     names.sort_unstable();
-    let rest = names.split_off(names.len().min(MAX_HOST_PATHS)).len();
-    names.extend((rest > 0).then(|| format!("and {rest} more in /mnt and /srv")));
-    names
+    let unlisted = names.split_off(names.len().min(MAX_HOST_PATHS)).len();
+    (names, unlisted)
 }
 
 /// Returns lines about what a plain reset deletes in `/mnt` and `/srv`. Pods have chosen the names.
-pub fn describe_reset_host_paths(names: Option<&[String]>) -> String {
+pub fn describe_reset_host_paths(names: Option<&[String]>, unlisted: usize) -> String {
     let Some(names) = names else {
         return "The machine does not list /var/mnt and /var/srv. An OS image newer than 0.2.0 deletes all in them.\n"
             .to_owned();
     };
     let heading = "These files and folders of pods are DELETED (--keep-volumes keeps them):";
-    format_list(heading, names.iter().map(|name| replace_control_characters(name)))
+    let rest = (unlisted > 0).then(|| format!("and {unlisted} more in /mnt and /srv"));
+    format_list(heading, names.iter().map(|name| replace_control_characters(name)).chain(rest))
 }
 
 /// Returns lines about the volumes that stay on the machine of a removed node. Empty if there are none.
@@ -63,10 +63,12 @@ mod tests {
     #[test]
     fn host_paths_are_named_as_text_and_the_rest_is_counted() {
         let names = (0..102).map(|number| format!("/srv/{number}")).chain(["/mnt/a\nb".to_owned()]).collect();
-        let text = describe_reset_host_paths(Some(&shorten_host_paths(names)));
+        let (names, unlisted) = shorten_host_paths(names);
+        assert!(names.iter().all(|name| name.starts_with('/')), "{names:?}");
+        let text = describe_reset_host_paths(Some(&names), unlisted);
         assert!(text.lines().nth(1).unwrap().starts_with("  - /mnt/a") && text.lines().count() == 102, "{text}");
         assert!(text.ends_with("and 3 more in /mnt and /srv\n"), "{text}");
-        assert_eq!(describe_reset_host_paths(Some(&[])), "");
+        assert_eq!(describe_reset_host_paths(Some(&[]), 0), "");
     }
 
     #[test]

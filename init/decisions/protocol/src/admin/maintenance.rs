@@ -210,6 +210,9 @@ pub struct ResetTarget {
     /// What a plain reset deletes in `/mnt` and `/srv`. None if its release is too old, or can't read them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_paths: Option<Vec<String>>,
+    /// How many more it deletes, if they are too many for that list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unlisted_host_paths: Option<usize>,
     /// What the reset does to etcd, for people. None if it has no member, or if its release does not leave etcd.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<String>,

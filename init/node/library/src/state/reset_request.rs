@@ -19,8 +19,9 @@ pub fn can_keep_volumes(root: &SystemRoot) -> bool {
     read_running_os_image(root).is_ok_and(|image| image.info.keeps_volumes_at_reset())
 }
 
-/// Lists what a plain reset deletes in `/mnt` and `/srv`. Returns none if that is not known.
-pub fn list_host_paths(root: &SystemRoot) -> Option<Vec<String>> {
+/// Lists what a plain reset deletes in `/mnt` and `/srv`, and counts what is too much for the list. Returns none
+/// if that is not known.
+pub fn list_host_paths(root: &SystemRoot) -> Option<(Vec<String>, usize)> {
     let (has_folders, mut names) = (read_running_os_image(root).ok()?.info.has_host_folders(), Vec::new());
     for folder in paths::HOST_FOLDERS.into_iter().filter(|folder| has_folders && files::exists(&root.path(folder))) {
         let entries = files::list_directory(&root.path(folder)).ok()?;

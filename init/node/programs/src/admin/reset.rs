@@ -18,12 +18,14 @@ use protocol::admin::maintenance::{ResetAction, ResetTarget, build_rejoin_error,
 
 /// Says what a reset would do to this machine.
 pub fn describe_reset(root: &SystemRoot, name: String, control_plane: bool) -> ResetTarget {
+    let (host_paths, unlisted) = reset_request::list_host_paths(root).unzip();
     ResetTarget {
         name,
         control_plane,
         can_keep_volumes: Some(reset_request::can_keep_volumes(root)),
         volumes: list_volume_folders(root).ok(),
-        host_paths: reset_request::list_host_paths(root),
+        host_paths,
+        unlisted_host_paths: unlisted.filter(|count| *count > 0),
         etcd: describe_departure(root),
         outlook: Some(read_outlook(root)),
     }
