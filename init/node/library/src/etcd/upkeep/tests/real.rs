@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use base::paths;
 use common::sys::isolated_test::run_in_namespaces;
 use common::sys::{process, wait};
+use nix::mount::{MsFlags, mount};
 use serde_json::json;
 
 use crate::api_client::ApiClient;
@@ -129,6 +130,8 @@ fn check_restored_member_recovers(root: &SystemRoot, highest: u64) {
 fn full_etcd_recovers_also_after_a_restore() {
     run_in_namespaces("etcd::upkeep::tests::real::full_etcd_recovers_also_after_a_restore", |folder| {
         process::run_program("ip", &["link", "set", "lo", "up"], TIMEOUT).unwrap();
+        // A snapshot is refused on a disk that is nine tenths full, as the host's may be.
+        mount(Some("tmpfs"), &folder, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
         let root = SystemRoot::at(folder);
         fixture::create_founder(&root);
         let programs = root.path(paths::RELEASE_MOUNT).join("bin");
