@@ -4,7 +4,7 @@
 //! removal does not descend. It moves everything below the second level up to the first before it looks into it. Each
 //! directory moves at most once, and at most four descriptors are open. After a power cut, the next removal finds the
 //! moved directories on the first level. Symbolic links are removed, not followed. The removal stops at a mount
-//! point, because the mounted file system does not belong to the directory.
+//! point, because the mounted file system does not belong to the directory. It lifts `chattr +i` and `+a`.
 
 use std::ffi::{CStr, OsStr};
 use std::fs::File;
@@ -117,7 +117,7 @@ fn flatten_directory(top: &impl AsFd, name: &CStr) -> io::Result<bool> {
 /// Moves a directory to `top`. Returns false if that is not possible yet: the name is taken, or `top` has no space for
 /// another entry.
 fn move_to_top(from: &impl AsFd, name: &CStr, top: &impl AsFd, inode: u64) -> io::Result<bool> {
-    match renameat(from, name, top, format!("{MOVED_PREFIX}{inode}").as_str()) {
+    match despite_attributes(from, name, || renameat(from, name, top, format!("{MOVED_PREFIX}{inode}").as_str())) {
         Ok(()) => Ok(true),
         Err(Errno::ENOTEMPTY | Errno::EEXIST | Errno::ENOTDIR | Errno::EMLINK | Errno::ENOSPC | Errno::EDQUOT) => {
             Ok(false)
@@ -129,7 +129,7 @@ fn move_to_top(from: &impl AsFd, name: &CStr, top: &impl AsFd, inode: u64) -> io
 /// Removes a file or an empty directory. Returns false for a directory that is not empty.
 fn remove_leaf<P: NixPath + ?Sized>(directory: &impl AsFd, name: &P, kind: Option<Type>) -> io::Result<bool> {
     if kind != Some(Type::Directory) {
-        match unlinkat(directory, name, UnlinkatFlags::NoRemoveDir) {
+        match despite_attributes(directory, name, || unlinkat(directory, name, UnlinkatFlags::NoRemoveDir)) {
             Ok(()) | Err(Errno::ENOENT) => return Ok(true),
             Err(Errno::EISDIR) => {}
             // That is POSIX's answer for a directory, and so macOS's.
@@ -137,12 +137,40 @@ fn remove_leaf<P: NixPath + ?Sized>(directory: &impl AsFd, name: &P, kind: Optio
             Err(error) => return Err(error.into()),
         }
     }
-    match unlinkat(directory, name, UnlinkatFlags::RemoveDir) {
+    match despite_attributes(directory, name, || unlinkat(directory, name, UnlinkatFlags::RemoveDir)) {
         Ok(()) | Err(Errno::ENOENT) => Ok(true),
         Err(Errno::ENOTEMPTY | Errno::EEXIST) => Ok(false),
         Err(Errno::EBUSY) => Err(build_mount_point_error()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Repeats a change that was not permitted, after it has made the entry and its directory neither immutable nor
+/// append-only. People mark mount points so, and a reset that fails in the initrd would fail at every boot.
+fn despite_attributes<P: NixPath + ?Sized>(
+    directory: &impl AsFd,
+    name: &P,
+    change: impl Fn() -> nix::Result<()>,
+) -> nix::Result<()> {
+    let result = change();
+    #[cfg(target_os = "linux")]
+    if result == Err(Errno::EPERM) {
+        use nix::fcntl::AtFlags;
+        use nix::sys::stat::fstatat;
+        use rustix::fs::{FileType, IFlags, ioctl_getflags, ioctl_setflags};
+
+        // Only these have attributes, and opening a device may start it.
+        let kind = FileType::from_raw_mode(fstatat(directory, name, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_mode);
+        let entry = matches!(kind, FileType::RegularFile | FileType::Directory)
+            .then(|| openat(directory, name, DIRECTORY_FLAGS - OFlag::O_DIRECTORY, Mode::empty()).ok());
+        for file in entry.iter().flatten().map(AsFd::as_fd).chain([directory.as_fd()]) {
+            let _ = ioctl_getflags(file).map(|old| ioctl_setflags(file, old - IFlags::IMMUTABLE - IFlags::APPEND));
+        }
+        return change();
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = (directory, name);
+    result
 }
 
 /// Opens a directory. Follows no symbolic link and enters no file system that is mounted on it.
@@ -208,6 +236,28 @@ mod tests {
         create_nested_directories(&tree, 5000, &"n".repeat(255));
         create_nested_directories(&tree, 1500, "short");
         fs::write(tree.join("file"), "x").unwrap();
+        remove_tree(&tree).unwrap();
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+    }
+
+    /// Only root can set the attributes. For other users this removes an ordinary tree.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn immutable_and_append_only_entries_are_removed() {
+        use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
+        let folder = tempfile::tempdir().unwrap();
+        let tree = folder.path().join("tree");
+        fs::create_dir_all(tree.join("a/b/empty")).unwrap();
+        fs::write(tree.join("a/b/file"), "x").unwrap();
+        symlink("file", tree.join("a/b/link")).unwrap();
+        for (name, flag) in [("a/b/file", IFlags::APPEND), ("a/b/empty", IFlags::IMMUTABLE)]
+            .into_iter()
+            .chain(["a/b", "a", "."].map(|name| (name, IFlags::IMMUTABLE)))
+        {
+            let file = File::open(tree.join(name)).unwrap();
+            let _ = ioctl_getflags(&file).map(|old| ioctl_setflags(&file, old | flag));
+        }
         remove_tree(&tree).unwrap();
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
