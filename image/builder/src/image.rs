@@ -18,6 +18,7 @@ use crate::cache::{Cache, CacheKey, EntryCheck, remove_directory};
 use crate::kubeboot_binary::BuildProfile;
 use crate::progress::Progress;
 use crate::release::{ReleaseInputs, choose_os_levels, prepare_factory_release};
+use crate::restricted_packages::RESTRICTED_PACKAGES;
 use crate::sbom::{self, DebianPackages, Package};
 use crate::secure_boot::SecureBootKey;
 use crate::size_limits::ShippedFile;
@@ -25,9 +26,6 @@ use crate::tools_tree::ToolsTree;
 use crate::{command, debian_mirrors, nvidia};
 
 const PACKAGES_FILE: &str = "packages.json";
-/// The image for bare metal has these with a configuration that activates little. So they don't count as added unless they
-/// were requested, and a machine that has requested them refuses to lose them.
-const RESTRICTED_PACKAGES: [&str; 2] = ["lvm2", "mdadm"];
 /// The names of the packages in the root file system, on one line.
 const ROOT_PACKAGES_FILE: &str = "root-packages";
 /// The Go modules of programs that are neither Debian's nor the release's. Most images lack this file.
@@ -198,7 +196,10 @@ impl OsImage {
         let path = self.folder.join(ROOT_PACKAGES_FILE);
         let names = fs::read_to_string(&path).with_context(|| format!("Cannot read {}", path.display()))?;
         let added = select_added_packages(
-            names.split_whitespace().filter(|name| !RESTRICTED_PACKAGES.contains(name)).map(str::to_owned),
+            names
+                .split_whitespace()
+                .filter(|name| RESTRICTED_PACKAGES.iter().all(|it| it.name != *name))
+                .map(str::to_owned),
         );
         Ok(added.iter().chain(requested).cloned().collect::<BTreeSet<_>>().into_iter().collect())
     }
@@ -439,14 +440,8 @@ fn prepare_mkosi_project(project: &Path, inputs: &ImageInputs) -> Result<()> {
             .and_then(|config| fs::write(&path, key.enrolment.adapt_loader_config(&config)))
             .with_context(|| format!("Cannot change {}", path.display()))?;
     }
-    // Whoever adds one of these packages gets Debian's configuration, which activates all that it finds.
-    if inputs.options.packages.iter().any(|name| RESTRICTED_PACKAGES.contains(&name.as_str())) {
-        let metal = project.join("mkosi.profiles/metal/mkosi.extra");
-        ["etc/lvm/lvmlocal.conf", "etc/mdadm/mdadm.conf", "usr/lib/udev/rules.d/61-kubeboot-pod-volumes.rules"]
-            .iter()
-            .try_for_each(|file| {
-                fs::remove_file(metal.join(file)).with_context(|| format!("Cannot leave out {file}"))
-            })?;
+    for package in RESTRICTED_PACKAGES.iter().filter(|it| inputs.options.packages.iter().any(|name| name == it.name)) {
+        package.lift_restrictions(&project.join("mkosi.profiles/metal/mkosi.extra"))?;
     }
     let initrd = project.join("mkosi.images/initrd/mkosi.extra");
     // units/ becomes the image's /usr/lib, except units/initrd, which becomes the initrd's, and the installer's units.

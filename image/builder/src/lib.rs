@@ -31,6 +31,7 @@ pub mod progress;
 pub mod publish;
 pub mod qemu;
 pub mod release;
+mod restricted_packages;
 pub mod sbom;
 pub mod secure_boot;
 pub mod signing_keys;
