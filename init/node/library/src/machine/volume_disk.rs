@@ -36,8 +36,11 @@ pub fn prepare_disk(root: &SystemRoot, disk: Option<&str>) -> Option<String> {
     };
     let error = mount_disk(root, disk).err()?;
     let fix = match disk.starts_with("/dev/md") && !files::exists(&root.path(disk)) {
-        true => Fix::new("create the array or attach its disks, and restart the machine. To see the disks: ")
-            .run_here("kubeboot inspect disks"),
+        true => Fix::new(
+            "attach the array's disks, or take it over as docs/bare-metal.md says, and restart the machine. Create an \
+             array only on disks without data. To see the disks: ",
+        )
+        .run_here("kubeboot inspect disks"),
         false => Fix::new("attach an empty disk, or name another with ")
             .run("kubeboot settings apply FILE")
             .say(", and restart the machine"),
