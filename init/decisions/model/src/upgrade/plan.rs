@@ -196,6 +196,7 @@ mod tests {
             etcd_problem: None,
             ended_pods: Vec::new(),
             newer_setting: None,
+            has_reset_request: false,
         };
         change(&mut release, &mut facts);
         plan_upgrade(&release, UpgradeOptions { force, ..UpgradeOptions::DEFAULT }, &facts)
@@ -216,7 +217,7 @@ mod tests {
     #[test]
     fn each_rule_refuses_and_force_waives_only_eight() {
         use SlotEvent::{Request, RollBack, Start};
-        let cases: [(&str, bool, Change); 28] = [
+        let cases: [(&str, bool, Change); 29] = [
             ("architecture", false, |release, _| release.manifest = sample::move_to_arm64(sample::manifest())),
             ("expiry", false, |_, facts| facts.staging.now = facts.staging.now.plus_days(366)),
             ("os-level", false, |_, facts| facts.staging.os_level = 3),
@@ -232,6 +233,10 @@ mod tests {
             ("unfinished-minor", false, |release, facts| {
                 make_os_image(release);
                 facts.active.emulated_version = "1.36.3-1".parse().ok();
+            }),
+            ("waiting-reset", false, |release, facts| {
+                make_os_image(release);
+                facts.has_reset_request = true;
             }),
             ("os-version", false, |release, _| make_os_image(release).version = 0),
             ("os-version", false, |release, facts| {

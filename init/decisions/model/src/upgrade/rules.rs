@@ -58,6 +58,11 @@ pub(super) fn check_release(release: &VerifiedRelease, options: &UpgradeOptions,
         );
         refusals.push(refuse("kubernetes-minor", reason));
     }
+    if facts.has_reset_request && (options.reboot || manifest.os_image.is_some()) {
+        let problem = "the upgrade's reboot would carry out the reset that was requested, which may delete volumes";
+        let fix = Fix::default().run_here("kubeboot reset --cancel");
+        refusals.push(refuse("waiting-reset", Problem::new(problem, fix)));
+    }
     // After the finish, another build may still repair a kubelet that failed.
     let old_kubelet = facts.active.kubelet_version.filter(|_| changes_minor || manifest.os_image.is_some());
     let emulated =
@@ -246,4 +251,6 @@ pub struct UpgradeFacts {
     pub ended_pods: Vec<String>,
     /// On a control plane: a setting in use that no kubeboot before 0.3.0 knows.
     pub newer_setting: Option<&'static str>,
+    /// Whether the next boot resets the machine.
+    pub has_reset_request: bool,
 }

@@ -31,6 +31,7 @@ use crate::release::release_store::ReleaseStore;
 use crate::release::releases::{self, locate_release_file};
 use crate::release::staging::{self, IncomingRelease};
 use crate::release::{slot_table, volume};
+use crate::state::reset_request;
 use crate::state::{self, ThisNode};
 use crate::upgrade::cluster::store;
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
@@ -119,6 +120,7 @@ pub fn gather_facts(
         etcd_problem: None,
         ended_pods: Vec::new(),
         newer_setting: has_issuer.then_some("cluster.service-account-issuer"),
+        has_reset_request: reset_request::find_request(root).is_some(),
         rollout: None,
         newer_cluster_state: None,
         oldest_api_server: None,
