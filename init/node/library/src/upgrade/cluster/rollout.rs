@@ -201,7 +201,8 @@ fn start_configured_rollout(
     }
     // An empty rollout would end the latest one's catching up and its rollback.
     if plan.steps.is_empty() {
-        return Ok(());
+        let passed_over = plan.passed_over.first_key_value();
+        return passed_over.map_or(Ok(()), |(node, reason)| Err(HostError::unexpected(format!("{node}: {reason}"))));
     }
     if let Some(stopped) = state.rollout.as_ref().filter(|rollout| rollout.failure.is_some()) {
         return Err(HostError::unexpected(format!(
