@@ -153,6 +153,8 @@ fn check_recipe(env: &mut TestEnvironment) -> Result<()> {
     println!("       the machine has rebooted for its host");
     follow_https_page(&home, &kubectl.kubeconfig, address, false, &|| host.enter())?;
     check_trim(host, &kubectl)?;
+    let watchdog = run_on_only_node(&kubectl, &["sh", "-c", "cd /sys/class/watchdog/watchdog0 && cat identity state"])?;
+    check_contains(&watchdog, &["iTCO_wdt\nactive"])?;
 
     host.run(&format!("kubeboot upgrade {os_image} --cluster --wait {}", QUICK_TRIAL.join(" ")))?;
     host.await_next_boot(&boot)?;

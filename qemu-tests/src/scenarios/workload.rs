@@ -97,6 +97,8 @@ pub fn start_privileged_pod(kubectl: &Kubectl, pod: &Value) -> Result<()> {
     kubectl.apply(&namespace.to_string())?;
     let account = ["get", "serviceaccount", "default", "-n", PRIVILEGED_NAMESPACE];
     kubectl.wait_for_output("the namespace's service account", CONDITION_TIMEOUT, &account, |_| true)?;
+    // A node's graceful shutdown ends its pods for good.
+    kubectl.run(&["delete", "pods", "-n", PRIVILEGED_NAMESPACE, "--field-selector=status.phase=Failed"])?;
     kubectl.apply(&pod.to_string())?;
     kubectl.wait_for_pods(PRIVILEGED_NAMESPACE, CONDITION_TIMEOUT)
 }
