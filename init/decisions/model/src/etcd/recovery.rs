@@ -50,15 +50,17 @@ impl Quorum {
         self.members.iter().any(|member| member.id == id)
     }
 
-    /// Whether this is another and a later etcd than that of the member `name`, which has `revision`.
-    pub fn follows(&self, name: &str, revision: u64) -> bool {
-        self.members.iter().all(|member| member.name != name) && self.revision > revision
+    /// Whether a member of another etcd, which has `revision`, must stop for this quorum. The names of the members say
+    /// nothing, because new machines take those of lost ones.
+    pub fn follows(&self, revision: u64) -> bool {
+        self.revision > revision
     }
 
     /// Whether the lone member `name`, which was recovered and has `revision`, must stop for this quorum. That is so if
-    /// etcd was recovered here too, and earlier or with more members. The old etcd still lists the name.
+    /// etcd was recovered here too, and later or with more members: an admin who recovers again has given up the first
+    /// attempt. The old etcd still lists the name.
     pub fn outranks(&self, name: &str, revision: u64) -> bool {
-        self.members.iter().all(|member| member.name != name) && (self.members.len() > 1 || self.revision < revision)
+        self.members.iter().all(|member| member.name != name) && (self.members.len() > 1 || self.follows(revision))
     }
 }
 
@@ -184,17 +186,18 @@ mod tests {
     }
 
     #[test]
-    fn member_yields_neither_to_its_own_etcd_nor_to_an_earlier_one() {
-        assert!(build_quorum(1, &[1], 900).follows("cp-2", 10));
-        assert!(!build_quorum(1, &[1, 2], 900).follows("cp-2", 10), "it only lags behind");
-        assert!(!build_quorum(1, &[1, 3], 10).follows("cp-2", 900), "an old member has a lost one's address");
+    fn member_yields_only_to_a_later_etcd() {
+        assert!(build_quorum(1, &[1], 900).follows(10));
+        assert!(build_quorum(1, &[1, 2, 3], 900).follows(10), "new machines have the names of the lost ones");
+        assert!(!build_quorum(1, &[1, 3], 10).follows(900), "an old member has a lost one's address");
     }
 
     #[test]
-    fn of_two_recoveries_exactly_one_stops() {
-        assert!(build_quorum(1, &[1], 500).outranks("cp-2", 900));
-        assert!(!build_quorum(2, &[2], 900).outranks("cp-1", 500));
-        assert!(build_quorum(2, &[2, 3], 900).outranks("cp-1", 500), "the later one has grown");
+    fn of_two_recoveries_the_one_stays_that_a_rejoin_chooses() {
+        let (first, second) = (build_quorum(1, &[1], 500), build_quorum(2, &[2], 900));
+        assert!(second.outranks("cp-1", first.revision) && !first.outranks("cp-2", second.revision));
+        assert_eq!(plan_rejoin(&[first, second.clone()], address(1)), Ok(vec![&second]));
+        assert!(build_quorum(1, &[1, 3], 500).outranks("cp-2", 900), "the earlier one has grown");
         assert!(!build_quorum(2, &[1, 2, 3], 10).outranks("cp-1", 500), "that is the old etcd");
     }
 

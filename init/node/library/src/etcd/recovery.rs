@@ -180,8 +180,8 @@ pub fn find_successors(
         let status = connect(node.address)?.read_status_within(ANSWER_TIMEOUT);
         // A member that has started without a quorum tells no revision.
         let revision = if is_alone { status?.revision } else { status.map_or(0, |status| status.revision) };
-        let must_yield = if is_alone { Quorum::outranks } else { Quorum::follows };
-        quorums.retain(|quorum| must_yield(quorum, &node.name, revision));
+        quorums
+            .retain(|quorum| if is_alone { quorum.outranks(&node.name, revision) } else { quorum.follows(revision) });
     }
     Ok(quorums.iter().map(|quorum| quorum.address).collect())
 }

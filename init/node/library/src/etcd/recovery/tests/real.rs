@@ -202,7 +202,8 @@ fn three_members_recover_their_quorum_as_one_cluster() {
 
         one.etcd = None;
         three.recover();
-        assert_eq!([&three, &two].map(ControlPlane::find_successors), [vec![address(2)], vec![]]);
+        assert_eq!([&three, &two].map(ControlPlane::find_successors), [vec![], vec![address(3)]]);
+        // The admin keeps the first recovery all the same.
         three.etcd = None;
 
         one.rejoin();
