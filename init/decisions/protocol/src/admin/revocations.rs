@@ -71,8 +71,8 @@ fn revoke_node(removal: &Value, now: UnixSeconds) -> Option<Revocation> {
         None => (read_removal_time(removal)?, RevokedCertificates::Expired),
     };
     let data = ConfigMapData::new(removal);
-    // A control plane's key is also removed when it is replaced.
-    let kind = if data.text("role") == Ok("control-plane") { "a former node key of" } else { "the node" };
+    // The record does not tell whether the control plane was removed, or only its key was replaced.
+    let kind = if data.text("role") == Ok("control-plane") { "a key of the control plane" } else { "the node" };
     let holder = format!("{kind} {}", data.text("name").unwrap_or_default());
     Some(Revocation { holder, since, certificates })
 }

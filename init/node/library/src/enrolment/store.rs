@@ -226,7 +226,9 @@ impl EnrolmentStore {
     /// A request failed, or the record has changed since it was read.
     pub fn replace_node_key(&self, node: &NodeObject, public_key: [u8; 32], now: UnixSeconds) -> Result<(), HostError> {
         self.record_removal(&node.record, now)?;
-        let object = NodeObject { record: NodeRecord { public_key, ..node.record.clone() }, ..node.clone() };
+        // After a restore, only a key from before the latest replacement is taken for a revived one.
+        let record = NodeRecord { public_key, ..node.record.clone() };
+        let object = NodeObject { record, admitted_at: now, ..node.clone() };
         match self.config_maps.send_request(&ApiRequest::Update(object.to_json()))? {
             ApiResponse::Conflict => {
                 Err(HostError::unexpected(format!("the record of {} has just changed", node.record.name)))

@@ -26,12 +26,19 @@ use crate::etcd::{EtcdClient, format_client_url, format_peer_url, save_membershi
 use crate::machine::disk::measure_disk_space;
 use crate::release::slot_table;
 use crate::state::known_records::{attach_known_records, read_known_records};
+use crate::state::revocations::read_revocations;
 use crate::state::{read_active_release, read_membership};
+use model::kubernetes::authorization::Revocation;
+use std::collections::BTreeSet;
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A file beside restored data that is from before the finish of a minor upgrade. The data that it replaces becomes no
 /// snapshot: the earlier release must never run on it, and after another finish its number would say that it may.
 const EARLIER_MINOR_MARKER: &str = "earlier-minor";
+/// A file beside recovered data, and then the contents of [`paths::RESTORE_MARKER`]. Such data are the member's latest.
+const RECOVERY_MARKER: &str = "recovered";
+/// The folder beside the snapshots that has, under the name of each, the revocations that were known when it was taken.
+const KNOWN_REVOCATIONS: &str = "revocations";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The bytes that an upgrade's file may need.
 const RELEASE_ROOM: u64 = 512 << 20;
@@ -192,7 +199,27 @@ fn add_snapshot(
     let (name, outdated) = plan_snapshot(&existing, kind);
     place(&folder.join(&name))?;
     outdated.iter().try_for_each(|snapshot| files::remove_file(&folder.join(&snapshot.name)))?;
+    let notes = folder.join(KNOWN_REVOCATIONS);
+    let note = || {
+        files::create_directory(&notes, 0o700).and_then(|()| files::sync_parent(&notes))?;
+        outdated.iter().try_for_each(|snapshot| files::remove_file(&notes.join(&snapshot.name)))?;
+        files::write_atomic(&notes.join(&name), &serde_json::to_vec(&read_revocations(root))?, 0o600)
+    };
+    if let Err(error) = note() {
+        warn!("a restore of {name} will go by its time alone to name the revocations that it undoes: {error}");
+    }
     Ok(name)
+}
+
+/// Lists the revocations that a restore of this snapshot undoes. Its time does not tell all of them, because a member that
+/// was cut off or restored has older data than that.
+pub fn list_later_revocations(root: &SystemRoot, snapshot: &Snapshot) -> Vec<Revocation> {
+    let note = root.path(paths::ETCD_SNAPSHOTS).join(KNOWN_REVOCATIONS).join(&snapshot.name);
+    let known: Option<Vec<Revocation>> = files::try_read_json(&note);
+    let known: Option<BTreeSet<_>> = known.map(|list| list.into_iter().map(|it| (it.holder, it.since)).collect());
+    let was_unknown = |it: &Revocation| known.as_ref().is_some_and(|set| !set.contains(&(it.holder.clone(), it.since)));
+    // Within one second, nothing tells which came first.
+    read_revocations(root).into_iter().filter(|it| it.since >= snapshot.time || was_unknown(it)).collect()
 }
 
 /// Deletes a snapshot. It needs no free space.
@@ -236,6 +263,7 @@ pub fn prepare_recovery(root: &SystemRoot, node: &NodeIdentity) -> Result<(), Ho
     let file = work.copy_database(root).context(format!("copy {}", paths::ETCD_DATABASE))?;
     let data = work.build_restored_data(root, node, &file, false)?;
     attach_known_records(&data.join("member"), &read_known_records(root))?;
+    File::create(data.join("member").join(RECOVERY_MARKER))?;
     work.keep_restored_data(root, &data)
 }
 
@@ -245,7 +273,10 @@ pub fn install_restored_data(root: &SystemRoot) -> io::Result<bool> {
     if !files::exists(&restored) {
         return Ok(false);
     }
-    files::write_atomic(&root.path(paths::RESTORE_MARKER), b"", 0o600)?;
+    // The recovery of restored data that were not yet corrected is still a restore.
+    let is_recovery = files::exists(&restored.join(RECOVERY_MARKER)) && !has_older_data(root);
+    let kind = if is_recovery { RECOVERY_MARKER } else { "" };
+    files::write_atomic(&root.path(paths::RESTORE_MARKER), kind.as_bytes(), 0o600)?;
     // The only member has a vote, and joins nobody.
     if let Ok(Some(membership)) = read_membership(root)
         && !membership.voter
@@ -256,6 +287,12 @@ pub fn install_restored_data(root: &SystemRoot) -> io::Result<bool> {
     files::remove_file(&root.path(paths::ETCD_LEFT_OUT))?;
     set_data_aside(root, !files::exists(&restored.join(EARLIER_MINOR_MARKER)))?;
     rename_durably(&restored, &root.path(paths::ETCD_MEMBER)).map(|()| true)
+}
+
+/// Whether etcd has just gone back to a snapshot or a backup, whose data may be from before the machine's keys.
+pub fn has_older_data(root: &SystemRoot) -> bool {
+    let marker = root.path(paths::RESTORE_MARKER);
+    files::exists(&marker) && std::fs::read(marker).ok().is_none_or(|kind| kind != RECOVERY_MARKER.as_bytes())
 }
 
 /// At a boot, before etcd starts: moves its data, if it has any, to where no etcd finds it.
@@ -320,6 +357,37 @@ mod tests {
 
     fn read_member(root: &SystemRoot, path: &str) -> Option<String> {
         files::exists(&root.path(path)).then(|| std::fs::read_to_string(root.path(path).join("db")).unwrap())
+    }
+
+    #[test]
+    fn only_a_restore_brings_data_from_before_the_keys() {
+        let (_folder, root) = create_test_machine();
+        let install = |is_recovery: bool| {
+            let data = root.path(paths::RESTORED_ETCD_DATA);
+            write_member(&data, "data");
+            std::fs::create_dir_all(root.path(paths::ETCD_DATA)).unwrap();
+            is_recovery.then(|| File::create(data.join(RECOVERY_MARKER)).unwrap());
+            assert!(install_restored_data(&root).unwrap());
+            has_older_data(&root)
+        };
+        assert_eq!([true, true, false, true].map(install), [false, false, true, true]);
+    }
+
+    #[test]
+    fn restore_undoes_a_revocation_that_the_member_learned_after_its_snapshot() {
+        let (_folder, root) = create_test_machine();
+        let certificates = model::kubernetes::authorization::RevokedCertificates::Expired;
+        let [ann, bob] =
+            ["ann", "bob"].map(|name| Revocation { holder: name.into(), since: 5, certificates: certificates.clone() });
+        let learn = |list: &[&Revocation]| {
+            std::fs::write(root.path(paths::REVOCATIONS), serde_json::to_vec(list).unwrap()).unwrap();
+        };
+        std::fs::create_dir_all(root.path(paths::ETCD_SNAPSHOTS)).unwrap();
+        learn(&[&ann]);
+        add_snapshot(&root, SnapshotKind::Manual, |path| std::fs::write(path, "data")).unwrap();
+        learn(&[&ann, &bob]);
+        let [snapshot] = &list_snapshots(&root)[..] else { panic!("{:?}", list_snapshots(&root)) };
+        assert_eq!(list_later_revocations(&root, snapshot), [bob]);
     }
 
     #[test]

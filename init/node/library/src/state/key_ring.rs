@@ -19,6 +19,7 @@ use model::key_ring::{KeyPair, KeyPosition, KeyRing, KeySet, SecretText, WorkerK
 use model::kubernetes::encryption;
 use zeroize::Zeroizing;
 
+use crate::etcd::snapshots::has_older_data;
 use crate::state::lock::lock_node_files;
 use crate::state::never_ready::read_pinned_settings;
 use crate::state::revision::write_volatile_json;
@@ -73,7 +74,7 @@ pub fn install_keys(root: &SystemRoot) -> Result<(), HostError> {
 pub fn prepare_keys(root: &SystemRoot) -> Result<(), HostError> {
     install_keys(root)?;
     let mut ring = read_ring(root)?;
-    if ring.replacement.is_some() && !ring.local.has_restored_data && files::exists(&root.path(paths::RESTORE_MARKER)) {
+    if ring.replacement.is_some() && !ring.local.has_restored_data && has_older_data(root) {
         ring.local.has_restored_data = true;
         write_ring(root, &ring)?;
     }

@@ -1,6 +1,5 @@
 //! Restores etcd's snapshots, and sends backups.
 
-use base::certificates::UnixSeconds;
 use base::exit::{CommandError, Exit};
 use common::answer_sink::{AnswerSink, write_json};
 use common::sys::error::HostError;
@@ -11,7 +10,6 @@ use node::cluster::maintenance;
 use node::etcd::{backup, recovery, snapshots};
 use node::release::staging::lock_maintenance;
 use node::state::known_records::read_known_records;
-use node::state::revocations::read_revocations;
 use node::state::{ThisNode, key_ring};
 use node::upgrade::requests;
 use protocol::admin::key_line::{AdminKeyLine, collect_settings_keys};
@@ -23,12 +21,11 @@ use crate::admin::error::{MaintenanceError, MaintenanceResult, fail, refuse};
 use crate::admin::etcd_recovery::{await_quorums, require_settled_release};
 use crate::admin::keepalive::run_with_keepalives;
 use crate::admin::service::Caller;
+use model::etcd::snapshots::Snapshot;
 
-pub(super) fn require_snapshot(root: &SystemRoot, name: &str) -> Result<(), MaintenanceError> {
-    match snapshots::list_snapshots(root).iter().any(|snapshot| snapshot.name == name) {
-        true => Ok(()),
-        false => Err(refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list")),
-    }
+pub(super) fn require_snapshot(root: &SystemRoot, name: &str) -> Result<Snapshot, MaintenanceError> {
+    let found = snapshots::list_snapshots(root).into_iter().find(|snapshot| snapshot.name == name);
+    found.ok_or_else(|| refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list"))
 }
 
 pub(super) fn restore_snapshot(
@@ -40,7 +37,7 @@ pub(super) fn restore_snapshot(
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let _lock = lock_maintenance(root)?;
-    require_snapshot(root, name)?;
+    let snapshot = require_snapshot(root, name)?;
     require_settled_release(root)?;
     let (others, quorums) = run_with_keepalives(sink, || await_quorums(root, this_node))?;
     let is_alone = |quorum: &Quorum| quorum.address == this_node.node.address && quorum.members.len() == 1;
@@ -54,13 +51,12 @@ pub(super) fn restore_snapshot(
         };
         return Err(refuse(reason, fix));
     }
-    let taken_at = snapshots::list_snapshots(root).iter().find(|it| it.name == name).map_or(0, |it| it.time);
     let own_admins = collect_settings_keys(&this_node.settings);
     let own_admins = Vec::from_iter(own_admins.iter().filter_map(|line| Some(AdminKeyLine::parse(line).ok()?.key)));
     let RestoreEffects { notes, next } =
-        read_known_records(root).plan_restore(taken_at, caller.ssh_key.as_deref(), &own_admins);
+        read_known_records(root).plan_restore(snapshot.time, caller.ssh_key.as_deref(), &own_admins);
     if !undo_revocations {
-        check_nothing_is_undone(root, taken_at, &notes)?;
+        check_nothing_is_undone(root, &snapshot, &notes)?;
     }
     sink.keep_alive()?;
     recovery::record_former_members(root, &others)?;
@@ -72,13 +68,12 @@ pub(super) fn restore_snapshot(
 }
 
 /// Refuses a restore that would give back what was taken away since the snapshot. `notes` alone refuse nothing.
-fn check_nothing_is_undone(root: &SystemRoot, taken_at: UnixSeconds, notes: &[String]) -> Result<(), MaintenanceError> {
-    // Within one second, nothing tells which came first.
-    let revoked = read_revocations(root).into_iter().filter(|revocation| revocation.since >= taken_at);
+fn check_nothing_is_undone(root: &SystemRoot, snapshot: &Snapshot, notes: &[String]) -> Result<(), MaintenanceError> {
+    let revoked = snapshots::list_later_revocations(root, snapshot).into_iter();
     let mut undone: Vec<String> = revoked.map(|it| format!("it undoes the revocation of {}", it.holder)).collect();
     undone.sort();
     undone.dedup();
-    let replaced = key_ring::read_ring(root)?.replaced_at.into_iter().filter(|(_, time)| *time > taken_at);
+    let replaced = key_ring::read_ring(root)?.replaced_at.into_iter().filter(|(_, time)| *time > snapshot.time);
     let keys = replaced.map(|(key, _)| key.name()).collect::<Vec<_>>().join(", ");
     undone.extend((!keys.is_empty()).then(|| {
         format!(

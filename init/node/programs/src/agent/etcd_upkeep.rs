@@ -4,7 +4,9 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use base::paths;
 use common::sys::error::{Context, HostError};
+use common::sys::files;
 use common::sys::root::SystemRoot;
 use common::sys::{clock, supervise, wait};
 use model::etcd::snapshots::is_snapshot_due;
@@ -55,7 +57,9 @@ fn run_round(root: &SystemRoot, this_node: &ThisNode, last: Option<GoodRound>) -
     let last_step = steps.find(|step| !matches!(step, Ok(Some(_)))).transpose();
     // Snapshots of damaged data would displace those from before the damage.
     let (existing, born) = (snapshots::list_snapshot_files(root), this_node.cluster.bootstrapped_at);
-    if !status.is_corrupt && is_snapshot_due(&existing, born, clock::unix_seconds()) {
+    // One from before a restored backup's uploads are paused would resume them, which a drill must not do.
+    let is_unpaused_copy = files::exists(&root.path(paths::BACKUP_RESTORE_MARKER));
+    if !status.is_corrupt && !is_unpaused_copy && is_snapshot_due(&existing, born, clock::unix_seconds()) {
         let name = snapshots::take_scheduled_snapshot(root, &this_node.node).context("take a scheduled snapshot")?;
         info!("took the snapshot {name} of etcd");
     }
