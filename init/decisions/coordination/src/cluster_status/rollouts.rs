@@ -141,12 +141,15 @@ impl RolloutVerdict {
                     .run_if(Condition::Running(node.name.clone()), format!("kubeboot keys readmit {address}"));
                 let observed = format!("{} has missed {name} after a theft, so it must be readmitted", node.name);
                 self.fail(observed, or_remove(fix), Some(&node.name));
-            } else if lag.lacks_keys && node.is_ready {
+            } else if node.is_ready && (lag.lacks_keys || rollout.is_stolen_key_left_on(&lag)) {
                 let is_overridden = rollout.overridden.contains_key(&node.name);
                 let fix = if is_overridden { or_remove(advise_to_resume()) } else { next.clone() };
-                let observed =
-                    format!("{} lacks keys that the cluster requires, because {name} has not reached it", node.name);
-                self.fail(observed, fix, Some(&node.name));
+                let fault = if lag.lacks_keys {
+                    "lacks keys that the cluster requires"
+                } else {
+                    "still accepts the stolen keys"
+                };
+                self.fail(format!("{} {fault}, because {name} has not reached it", node.name), fix, Some(&node.name));
             }
         }
     }

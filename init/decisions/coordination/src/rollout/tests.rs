@@ -5,6 +5,7 @@ mod disruption;
 mod files;
 mod leases;
 mod replacement;
+mod restored_keys;
 mod search;
 mod settings;
 

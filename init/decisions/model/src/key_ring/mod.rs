@@ -204,9 +204,13 @@ impl KeyRing {
         !self.old.is_empty() && !self.new.is_empty()
     }
 
+    pub fn has_keys_of(&self, stage: KeyStage) -> bool {
+        self.is_open() || stage == self.stage
+    }
+
     /// Goes to a stage. `node_key` is this machine's. Returns false if the keys of that stage are gone.
     pub fn enter(&mut self, stage: KeyStage, node_key: [u8; 32]) -> bool {
-        if !self.is_open() && stage != self.stage {
+        if !self.has_keys_of(stage) {
             return false;
         }
         if stage == KeyStage::Drop && self.new.contains_key(&SharedKey::Identity) {

@@ -46,6 +46,7 @@ use protocol::admin::maintenance::UpgradeMessage;
 use crate::admin::error::{MaintenanceError, MaintenanceResult, fail, refuse, refuse_with_reasons};
 use crate::admin::keepalive::run_with_keepalives;
 use crate::admin::service::Caller;
+use model::slots::Slot;
 
 pub(super) struct UpgradeRequest<'a> {
     pub(super) sources: Vec<&'a ReleaseSource>,
@@ -257,7 +258,8 @@ pub(super) fn request_rollback(
     {
         return Err(refuse(format!("{holder} holds the cluster's upgrade lease"), "add --cluster, or --force."));
     }
-    if is_committed && !force && matches!(key_ring::read_position(root).stage, KeyStage::Trust | KeyStage::Use) {
+    let has_two_sets = matches!(key_ring::read_position(root).stage, KeyStage::Trust | KeyStage::Use);
+    if is_committed && !force && has_two_sets && slot != Slot::Os {
         return Err(refuse(
             CommandRefusal::ReplacingKeys(Fix::default()),
             "first run kubeboot keys undo --wait, or add --force.",

@@ -57,7 +57,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Each lease that ends wakes all control planes, so without this pause a large cluster would be listed all the time.
 const PAUSE_PER_LISTED_NODE: Duration = Duration::from_millis(5);
 const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
-/// How long a step may keep failing to begin before it stops the rollout.
+/// How long a step may keep failing to begin or to end before it stops the rollout.
 const RETRY_LIMIT: Duration = Duration::from_secs(120);
 
 pub(super) fn start_threads(agent: &Agent<'_>) -> Result<(), HostError> {
@@ -105,13 +105,16 @@ struct Memory {
     settled_revision: Option<u64>,
     /// The permissions for the settings that were last applied.
     access: Vec<serde_json::Value>,
-    /// The configuration and the rollout with which the channel was last read, and when that is due again.
-    channel_check: ((BTreeMap<String, String>, Option<u64>), Duration),
+    /// The configuration and the number of the rollout with which the channel was last read.
+    channel_inputs: (BTreeMap<String, String>, Option<u64>),
+    next_channel_check: Duration,
     /// A lease whose step has not begun, why, and since when errors are the cause.
     hindrance: Option<(u64, StepProgress, Duration)>,
     /// The stage of the node's keys and the cluster's replacement for which all that follows was last done.
     settled_keys: Option<(KeyPosition, Option<KeyRollout>)>,
     last_key_problem: LastMessage,
+    /// Since when a step is done but for that problem.
+    unsettled_since: Option<Duration>,
 }
 
 /// The pause after a round has two parts, of which a change of the object ends only the second.
@@ -264,9 +267,9 @@ impl Participant {
         let lowest = read_release_status(&self.root)?.table.find_lasting_minimum();
         let Ok(()) = store::update_object_with(
             api,
-            |_| Ok(Vec::new()),
-            |object, _| {
-                object.follow_control_plane(&ring, lowest, was_restored, clock::unix_seconds());
+            |_| if was_restored { store::list_nodes(api, CONTROL_PLANE_LABEL) } else { Ok(Vec::new()) },
+            |object, nodes| {
+                object.follow_control_plane(&ring, nodes, lowest, was_restored, clock::unix_seconds());
                 Ok::<_, Infallible>(())
             },
         )?;
@@ -305,13 +308,18 @@ impl Participant {
             true => (key_ring::read_applied_position(&self.root), Ok(())),
             false => self.settle_keys(state),
         };
+        let unsettled_since = self.memory.unsettled_since.take().unwrap_or_else(clock::monotonic);
         if let Err(error) = &settled {
             let problem = limit_text(&error.to_string());
             if self.memory.last_key_problem.update(&problem) {
                 info!("the keys are not settled: {problem}");
             }
             if change_progress == Some(Some(StepProgress::Done)) && state.has_lease(RolloutKind::Keys) {
-                change_progress = Some(Some(StepProgress::Working(problem)));
+                // Whatever refuses it, such as a policy for Secrets, would otherwise keep the lease for ever.
+                let is_overdue = clock::monotonic() >= unsettled_since + RETRY_LIMIT;
+                self.memory.unsettled_since = Some(unsettled_since);
+                change_progress =
+                    Some(Some(if is_overdue { StepProgress::Failed(problem) } else { StepProgress::Working(problem) }));
             }
         }
         self.this_node.reload_settings(&self.root);
@@ -422,11 +430,11 @@ impl Participant {
 
     /// Only the first control plane that is Ready asks, so that a release enters the cluster once.
     fn check_channel_if_due(&mut self, api: &ApiClient, object: &UpgradeObject) -> Result<(), HostError> {
-        let (earlier, next_check) = &self.memory.channel_check;
         // The OS image follows as soon as the rollout of a release has ended.
         let ended = object.state.rollout.as_ref().filter(|_| object.data.contains_key(OS_IMAGE_KEY));
         let present = (object.data.clone(), ended.map(|rollout| rollout.number));
-        if object.parse_config().is_err() || (*earlier == present && clock::monotonic() < *next_check) {
+        let is_due = self.memory.channel_inputs != present || clock::monotonic() >= self.memory.next_channel_check;
+        if object.parse_config().is_err() || !is_due {
             return Ok(());
         }
         let first = store::list_nodes(api, CONTROL_PLANE_LABEL)?.into_iter().find(|node| node.is_ready);
@@ -434,7 +442,8 @@ impl Participant {
         if first.name == self.this_node.node.name {
             rollout::check_for_upgrades(&self.root, &self.this_node, api, object)?;
         }
-        self.memory.channel_check = (present, clock::monotonic() + CHANNEL_INTERVAL);
+        self.memory.channel_inputs = present;
+        self.memory.next_channel_check = clock::monotonic() + CHANNEL_INTERVAL;
         Ok(())
     }
 }

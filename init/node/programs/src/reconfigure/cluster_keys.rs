@@ -91,7 +91,10 @@ impl Change<'_> {
 
     /// Takes the new keys from another control plane, unless this one has them. Their digest is in the cluster's state.
     fn fetch_ring(&self, wanted: KeyPosition, sources: &[IpAddr]) -> Result<(), HostError> {
-        if key_ring::read_ring(self.root)?.position().digest == wanted.digest {
+        let (own, is_same) =
+            (key_ring::read_ring(self.root)?, |ring: &KeyRing| ring.position().digest == wanted.digest);
+        // An undo that a restore has interrupted may need keys again that this machine has forgotten.
+        if is_same(&own) && (own.has_keys_of(wanted.stage) || own.stage != KeyStage::Old) {
             return Ok(());
         }
         self.announce("asking the other control planes for the new keys");
@@ -99,7 +102,7 @@ impl Change<'_> {
             let mut last_error = HostError::unexpected("no other control plane has them");
             for &source in sources.iter().filter(|source| **source != self.this_node.node.address) {
                 match renewal::fetch_key_ring(self.root, &self.this_node, source) {
-                    Ok(Some(ring)) if ring.position().digest == wanted.digest => return Ok(ring),
+                    Ok(Some(ring)) if is_same(&ring) && ring.has_keys_of(wanted.stage) => return Ok(ring),
                     Ok(_) => {}
                     Err(error) => last_error = error,
                 }

@@ -75,6 +75,14 @@ impl KeyRollout {
         })
     }
 
+    /// Whether a node with this lag accepts stolen keys, although their replacement has ended.
+    pub fn is_stolen_key_left_on(&self, lag: &KeyLag) -> bool {
+        self.replacement.is_after_theft
+            && self.has_ended()
+            && self.target == KeyStage::Drop
+            && !self.is_reached_by(lag.position)
+    }
+
     pub(super) fn concerns(&self, node: &ClusterNode) -> bool {
         node.is_control_plane || self.replacement.keys.iter().any(|key| key.concerns_workers())
     }

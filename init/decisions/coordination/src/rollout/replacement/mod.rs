@@ -105,6 +105,19 @@ impl KeyRollout {
         node.find_keys_report().is_some_and(|it| it.position == position)
     }
 
+    /// Whether the ring has taken no step that this state and these reports don't know. After a recovery that is always
+    /// so. Then they know more than one machine's ring: what the others have yet to do, and whether it is an undo.
+    fn is_as_new_as(&self, ring: &KeyRing, nodes: &[ClusterNode]) -> bool {
+        let position = ring.position_of_files();
+        let mut reports = nodes.iter().filter(|node| node.is_control_plane).filter_map(ClusterNode::find_keys_report);
+        ring.position() == KeyPosition { digest: Some(self.replacement.digest), stage: self.target }
+            || reports.any(|report| report.position == position)
+    }
+
+    fn has_control_plane_dropped(&self, nodes: &[ClusterNode]) -> bool {
+        nodes.iter().any(|node| node.is_control_plane && self.is_at_stage(node, KeyStage::Drop))
+    }
+
     fn aim_at(&mut self, target: KeyStage, number: u64) {
         // Only these two stages follow one that may have encrypted with the other key.
         let changes_key =
@@ -137,9 +150,10 @@ impl UpgradeState {
     }
 
     /// Whether a rollback would leave the release on which an open replacement began. If an upgrade runs or has failed,
-    /// its rollback returns to that release instead.
+    /// its rollback returns to that release instead. The rollback of an OS image keeps the release.
     pub(super) fn is_replacement_newer_than_upgrade(&self) -> bool {
         self.find_open_replacement().is_some()
+            && self.find_latest_rollout().is_some_and(|it| !it.is_os_image())
             && self.rollout.as_ref().is_some_and(|it| it.failure.is_none() && self.find_running_rollout().is_none())
     }
 
@@ -150,7 +164,13 @@ impl UpgradeState {
 
     pub fn list_refusals_to_replace(&self, nodes: &[ClusterNode]) -> Vec<KeyRefusal> {
         let holder = self.leases.keys().next().filter(|_| self.has_lease(RolloutKind::Keys));
-        match (self.find_open_replacement(), holder) {
+        // The next replacement would take the place of the ring by which that machine drops its old keys.
+        let lags = |node: &&ClusterNode| {
+            let is_midway = |it: KeysReport| matches!(it.position.stage, KeyStage::Trust | KeyStage::Use);
+            node.is_control_plane && node.is_ready && node.find_keys_report().is_some_and(is_midway)
+        };
+        let late = self.keys.as_ref().and_then(|_| nodes.iter().find(lags)).map(|node| &node.name);
+        match (self.find_open_replacement(), holder.or(late)) {
             (Some(_), _) => vec![KeyRefusal::UnderWay],
             (None, Some(holder)) => vec![KeyRefusal::CatchingUp(holder.clone())],
             (None, None) => list_node_refusals(nodes),
@@ -194,8 +214,7 @@ impl UpgradeState {
     /// Returns the replacement, if it can be undone.
     pub(super) fn check_undo(&self, nodes: &[ClusterNode]) -> Result<&KeyRollout, KeyRefusal> {
         let rollout = self.find_open_replacement().ok_or(KeyRefusal::NotUnderWay)?;
-        let has_dropped = |node: &ClusterNode| node.is_control_plane && rollout.is_at_stage(node, KeyStage::Drop);
-        if rollout.target == KeyStage::Drop || nodes.iter().any(has_dropped) {
+        if rollout.target == KeyStage::Drop || rollout.has_control_plane_dropped(nodes) {
             Err(KeyRefusal::Dropping)
         } else {
             Ok(rollout)
@@ -225,19 +244,37 @@ impl UpgradeObject {
         was_restored || (ring.is_open() && ring.stage != KeyStage::Old)
     }
 
-    /// Brings a state that was restored, or that has lost its replacement, in line with a control plane's keys.
+    /// Brings a state that was restored, or that has lost its replacement, in line with a control plane's keys. `nodes`
+    /// have the reports that were restored with it.
     pub fn follow_control_plane(
         &mut self,
         ring: &KeyRing,
+        nodes: &[ClusterNode],
         lowest_release: Option<ReleaseVersion>,
         was_restored: bool,
         now: UnixSeconds,
     ) {
-        if was_restored || self.state.keys.is_none() {
-            self.adopt_replacement(ring, lowest_release, now);
+        match &self.state.keys {
+            Some(_) if !was_restored => {}
+            Some(rollout) if rollout.is_as_new_as(ring, nodes) => self.pause_restored_replacement(now),
+            _ => self.adopt_replacement(ring, lowest_release, now),
         }
         if was_restored {
             self.forget_restored_rollout(now);
+        }
+    }
+
+    /// Other nodes may have gone on since the data were written, so an admin decides whether an open one continues.
+    fn pause_restored_replacement(&mut self, now: UnixSeconds) {
+        if self.state.find_open_replacement().is_none() {
+            return;
+        }
+        self.data.insert("paused".to_owned(), "true".to_owned());
+        let number = self.state.record_event(now, "etcd was restored, so the replacement of keys is paused");
+        if let Some(rollout) = &mut self.state.keys {
+            rollout.needs_rewrite |= matches!(rollout.target, KeyStage::Trust | KeyStage::Use)
+                && rollout.replacement.keys.contains(&SharedKey::Encryption);
+            rollout.aim_at(rollout.target, number);
         }
     }
 

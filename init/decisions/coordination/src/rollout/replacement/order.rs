@@ -59,9 +59,13 @@ impl RolloutRules for KeyRollout {
         due
     }
 
-    /// A node that still accepts stolen keys can't wait, nor can one that lacks keys which the cluster requires.
+    /// A node that still accepts stolen keys can't wait, nor can one that lacks keys which the cluster requires. A control
+    /// plane would hold up the next replacement.
     fn needs_window(&self, node: &ClusterNode) -> bool {
-        self.has_ended() && !self.replacement.is_after_theft && self.find_lag(node).is_none_or(|lag| !lag.lacks_keys)
+        self.has_ended()
+            && !self.replacement.is_after_theft
+            && !node.is_control_plane
+            && self.find_lag(node).is_none_or(|lag| !lag.lacks_keys)
     }
 
     fn is_proven(&self, _worker: &ClusterNode) -> bool {
@@ -99,13 +103,16 @@ impl RolloutRules for KeyRollout {
 /// Goes on to the next stage once every node has reached this one.
 pub(in crate::rollout) fn record_end_of_stage(state: &mut UpgradeState, nodes: &[ClusterNode], now: UnixSeconds) {
     let Some(rollout) = state.keys.as_ref().filter(|it| !it.is_idle && it.failure.is_none()) else { return };
+    // A restore may have hidden that from the undo, and that machine can't read what the old keys write.
+    let is_too_late = rollout.is_undoing && rollout.has_control_plane_dropped(nodes);
     if state.has_lease(RolloutKind::Keys)
-        || !rollout.list_due_nodes(nodes).is_empty()
+        || !(is_too_late || rollout.list_due_nodes(nodes).is_empty())
         || !nodes.iter().any(|it| it.is_control_plane)
     {
         return;
     }
     let (text, next) = match rollout.target {
+        _ if is_too_late => ("a control plane has dropped the old keys, so all use the new ones", Some(KeyStage::Use)),
         KeyStage::Trust if rollout.is_undoing => ("the nodes use the old keys again", Some(KeyStage::Old)),
         KeyStage::Trust => ("the nodes trust the new keys", Some(KeyStage::Use)),
         KeyStage::Use => ("the nodes use the new keys, and wait for the finish", None),
@@ -115,6 +122,7 @@ pub(in crate::rollout) fn record_end_of_stage(state: &mut UpgradeState, nodes: &
     let number = state.record_event(now, &format!("{text}{}", name_passed_over(rollout, nodes)));
     let Some(rollout) = &mut state.keys else { return };
     rollout.trusted_since.get_or_insert(now);
+    rollout.is_undoing &= !is_too_late;
     match next {
         Some(target) => rollout.aim_at(target, number),
         None => rollout.is_idle = true,

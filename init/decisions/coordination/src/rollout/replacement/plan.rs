@@ -206,7 +206,8 @@ fn list_losses(keys: &BTreeSet<SharedKey>, dependants: &Dependants) -> Vec<Strin
     if keys.contains(&SharedKey::ServiceAccount) {
         losses.push(
             "ServiceAccount tokens from before step 2. Pods get new ones. Before the last step, restart programs that read \
-             theirs only once or request their own, such as calico-node, and give the new public key to outside services that verify tokens"
+             theirs only once or request their own, such as calico-node, and give the new public key to outside services that verify \
+             tokens. They accept the old key until you take it from them"
                 .to_owned(),
         );
         if !dependants.token_secrets.is_empty() {

@@ -7,7 +7,7 @@ use crate::rollout::tests::*;
 
 const ALL_NODES: &str = "cp0 cp1 cp2 a3 a4+a5 a6";
 
-fn start_replacement(keys: &[SharedKey]) -> Cluster {
+pub(super) fn start_replacement(keys: &[SharedKey]) -> Cluster {
     let mut cluster = Cluster::new(SAME_MINOR);
     (0..7)
         .for_each(|index| cluster.report(index).keys = Some(KeysReport { is_settled: true, ..KeysReport::default() }));
@@ -18,11 +18,11 @@ fn start_replacement(keys: &[SharedKey]) -> Cluster {
 }
 
 impl Cluster {
-    fn list_stages(&self) -> Vec<KeyStage> {
+    pub(super) fn list_stages(&self) -> Vec<KeyStage> {
         self.nodes.iter().map(|node| node.find_keys_report().unwrap().position.stage).collect()
     }
 
-    fn finish_replacement(&mut self) {
+    pub(super) fn finish_replacement(&mut self) {
         assert_eq!(self.object.state.list_refusals_to_finish(&self.nodes), []);
         self.object.state.finish_replacement(&self.nodes, "ann", 0);
     }
@@ -116,7 +116,7 @@ fn older_node_is_named_and_older_releases_read_the_state() {
 }
 
 /// Returns a ring with the digest that the sample cluster replaces.
-fn build_ring(stage: KeyStage, is_open: bool) -> KeyRing {
+pub(super) fn build_ring(stage: KeyStage, is_open: bool) -> KeyRing {
     let (mut ring, keys) = (KeyRing::default(), || SharedKey::ALL.map(|key| (key, KeyPair::default())).into());
     ring.prepare(keys(), keys(), true);
     ring.enter(stage, [7; 32]);
@@ -167,6 +167,17 @@ fn rollback_waits_until_the_replacement_is_undone() {
     cluster.object.state.keys = replacement;
     assert!(matches!(cluster.command(UpgradeCommand::RollBack), Err(CommandRefusal::ReplacingKeys(_))));
     cluster.object.state.undo_replacement(&cluster.nodes, "ann", 0).unwrap();
+    cluster.run(30);
+    assert_eq!(cluster.command(UpgradeCommand::RollBack), Ok(()));
+}
+
+#[test]
+fn rollback_of_an_os_image_does_not_wait_for_the_replacement() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    cluster.run(30);
+    let running = cluster.report(0).os_image.info.clone();
+    cluster.release.manifest.os_image = Some(OsImageInfo { version: running.version + 1, ..running });
+    assert_eq!(cluster.start(false).refusals, []);
     cluster.run(30);
     assert_eq!(cluster.command(UpgradeCommand::RollBack), Ok(()));
 }

@@ -336,8 +336,8 @@ impl World {
             self.object = World::new(self.shape).object;
             self.object.state.history = history;
         }
-        let ring = self.build_ring();
-        self.object.follow_control_plane(&ring, None, true, self.now);
+        let (ring, reports) = (self.build_ring(), if is_oldest { &[] } else { &self.nodes[..] });
+        self.object.follow_control_plane(&ring, reports, None, true, self.now);
         (0..self.count_control_planes()).for_each(|index| self.grant_keys(index));
     }
 
