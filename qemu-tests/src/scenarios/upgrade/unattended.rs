@@ -93,6 +93,7 @@ pub(super) fn check_both_kinds(env: &mut TestEnvironment) -> Result<()> {
     cluster.await_rollout(&["os-image is not followed: expected an OS image", "Only OS images are followed"])?;
     cluster.run(&["upgrade", "configure", "paused=true", "release=1.37", "os-image="], 0, &[])?;
     cluster.run(&["status"], 0, &["Only releases are followed", "kubeboot upgrade configure os-image=os"])?;
+    cluster.run(&["status"], 0, &["while upgrades are paused"])?;
     cluster.run(&["upgrade", "configure", "os-image=os", "paused="], 0, &[])?;
     cluster.await_status("the OS image", |status| status.os_image.info.version == 2 && status.is_settled())?;
     let text = cluster.await_rollout(&["The upgrade to os-2 has ended", "founder control-plane 1.37.2-2 os-2 done"])?;

@@ -138,9 +138,6 @@ impl UpgradeConfig {
         let is_os_image = |source: &ReleaseSource| matches!(source, ReleaseSource::Version(it) if it.starts_with("os"));
         match (&self.release, &self.os_image) {
             (None, None) => None,
-            _ if self.is_paused => {
-                Some("Nothing is followed while upgrades are paused. To go on: kubeboot upgrade resume")
-            }
             (release, _) if release.as_ref().is_none_or(is_os_image) => Some(
                 "Only OS images are followed, so Kubernetes gets no fixes by itself. The setting release can follow \
                  its minor version, beside os-image.",
@@ -152,6 +149,12 @@ impl UpgradeConfig {
             (_, None) => Some("Only one file is followed. The settings release and os-image can follow both kinds."),
             _ => None,
         }
+    }
+
+    /// A pause without a rollout, such as the one after a restore, shows nowhere else.
+    pub fn describe_pause(&self) -> Option<&'static str> {
+        (self.is_paused && self.list_followed().next().is_some())
+            .then_some("No newer version is taken while upgrades are paused. To go on: kubeboot upgrade resume")
     }
 
     pub fn is_window_open(&self, now: UnixSeconds) -> bool {
@@ -244,7 +247,6 @@ mod tests {
         assert_eq!([describe(&[]), describe(&[("release", "1.37"), ("os-image", "os")])], [None; 2]);
         assert_eq!(describe(&[("release", "1.37")]), Some("Only release"));
         assert_eq!(describe(&[("release", "https://example.org/a")]), Some("Only one fil"));
-        assert_eq!(describe(&[("release", "1.37"), ("os-image", "os"), ("paused", "true")]), Some("Nothing is f"));
         for keys in [&[("release", "os")][..], &[("os-image", "os")], &[("release", "os-3"), ("os-image", "os")]] {
             assert_eq!(describe(keys), Some("Only OS imag"));
         }

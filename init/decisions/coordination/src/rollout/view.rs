@@ -178,7 +178,9 @@ pub fn summarize_upgrade(object: &UpgradeObject, running: Option<(ReleaseVersion
     lines.extend(super::replacement::view::describe_replacement(state, &[]));
     lines.extend(state.available.iter().filter(is_newer).map(offer));
     lines.extend(state.channel_problem.clone());
-    lines.extend(object.parse_config().ok().and_then(|config| config.describe_unfollowed()).map(str::to_owned));
+    if let Ok(config) = object.parse_config() {
+        lines.extend([config.describe_unfollowed(), config.describe_pause()].into_iter().flatten().map(str::to_owned));
+    }
     lines
 }
 
