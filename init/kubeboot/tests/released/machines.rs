@@ -161,7 +161,10 @@ pub fn restored_etcd_data_is_installed(sample: &Path) {
     let (_folder, root) = unpack(sample);
     let names: Vec<_> = snapshots::list_snapshots(&root).into_iter().map(|snapshot| snapshot.name).collect();
     assert_eq!(names[..3], ["manual-1", "upgrade-2", "finish-3"]);
-    assert_eq!(names.len(), std::fs::read_dir(root.path(paths::ETCD_SNAPSHOTS)).unwrap().count());
+    assert_eq!(
+        names.len(),
+        std::fs::read_dir(root.path(paths::ETCD_SNAPSHOTS)).unwrap().flatten().filter(|it| it.path().is_file()).count()
+    );
     let read_data =
         || [paths::ETCD_DATABASE, "/var/lib/kubeboot/replaced-etcd/snap/db"].map(|path| read_text(&root.path(path)));
     assert!(read_data() == ["current", "replaced"] && root.path(paths::RESTORE_MARKER).exists());

@@ -102,6 +102,15 @@ impl UpgradeState {
                            refuses it, and run ";
                 (Fix::new(fix).run("kubeboot upgrade resume"), None)
             }
+            // It has its keys, and can't do what follows from a restore. An override would leave that undone.
+            Some(node)
+                if node.is_control_plane
+                    && node.is_ready
+                    && rollout.has_ended()
+                    && rollout.find_lag(node).is_none() =>
+            {
+                (advise_to_resume(), None)
+            }
             Some(node) if node.is_control_plane && !rollout.has_ended() => {
                 (advise_to_resume(), offer_removal(&node.name, nodes))
             }

@@ -17,6 +17,9 @@ use crate::rollout::scheduler::{DueNode, RolloutRules, Round, Success, check_con
 use crate::rollout::waits::WaitReason;
 use crate::rollout::{NodeFailure, Rollout, RolloutPhase, UpgradeLease, UpgradeState};
 
+/// Why a node is passed over until its first report.
+pub const NO_REPORT: &str = "its agent has not reported a release";
+
 /// What a node does with one lease. All control planes take one step before any takes the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -168,9 +171,7 @@ impl RolloutRules for Rollout {
     fn find_standing(&self, node: &ClusterNode) -> NodeStanding {
         let Some(report) = &node.report else {
             let newer = node.newer_report.as_ref().map(|newer| newer.reason.to_string());
-            return NodeStanding::PassedOver(
-                newer.unwrap_or_else(|| "its agent has not reported a release".to_owned()),
-            );
+            return NodeStanding::PassedOver(newer.unwrap_or_else(|| NO_REPORT.to_owned()));
         };
         let Some(step) = self.find_step(report) else { return NodeStanding::Done };
         let (is_worker, installs) = (!node.is_control_plane, step == NodeStep::Install);

@@ -256,7 +256,7 @@ impl UpgradeObject {
     ) {
         match &self.state.keys {
             Some(_) if !was_restored => {}
-            Some(rollout) if rollout.is_as_new_as(ring, nodes) => self.pause_restored_replacement(now),
+            Some(rollout) if rollout.is_as_new_as(ring, nodes) => self.pause_restored_replacement(ring, now),
             _ => self.adopt_replacement(ring, lowest_release, now),
         }
         if was_restored {
@@ -265,14 +265,17 @@ impl UpgradeObject {
     }
 
     /// Other nodes may have gone on since the data were written, so an admin decides whether an open one continues.
-    fn pause_restored_replacement(&mut self, now: UnixSeconds) {
+    fn pause_restored_replacement(&mut self, ring: &KeyRing, now: UnixSeconds) {
         if self.state.find_open_replacement().is_none() {
             return;
         }
         self.data.insert("paused".to_owned(), "true".to_owned());
         let number = self.state.record_event(now, "etcd was restored, so the replacement of keys is paused");
         if let Some(rollout) = &mut self.state.keys {
-            rollout.needs_rewrite |= matches!(rollout.target, KeyStage::Trust | KeyStage::Use)
+            // No node uses a new key before every control plane trusts it. Then an undo needs no new key, which may be lost.
+            let has_begun = ring.position_of_files().digest == Some(rollout.replacement.digest);
+            rollout.needs_rewrite |= has_begun
+                && matches!(rollout.target, KeyStage::Trust | KeyStage::Use)
                 && rollout.replacement.keys.contains(&SharedKey::Encryption);
             rollout.aim_at(rollout.target, number);
         }

@@ -39,6 +39,16 @@ fn replacement_outlasts_a_recovery_on_a_machine_that_has_not_begun_it() {
 }
 
 #[test]
+fn replacement_whose_keys_were_lost_with_their_machine_can_be_undone() {
+    let mut cluster = start_replacement(&SharedKey::ALL);
+    cluster.restore_on(&KeyRing::default());
+    cluster.object.state.undo_replacement(&cluster.nodes, "ann", 0).unwrap();
+    cluster.command(UpgradeCommand::Resume).unwrap();
+    assert_eq!(cluster.run(5), "", "no node needs the new keys for that");
+    assert_eq!(cluster.object.state.list_refusals_to_replace(&cluster.nodes), []);
+}
+
+#[test]
 fn later_replacement_in_the_ring_displaces_the_one_in_the_data() {
     let (mut cluster, mut later) = (start_replacement(&SharedKey::ALL), build_ring(KeyStage::Drop, false));
     later.replacement.as_mut().unwrap().digest = OLD;

@@ -28,6 +28,7 @@ use crate::state::ThisNode;
 use crate::upgrade::cluster::store;
 use crate::upgrade::ended_pods::list_ended_pods;
 use crate::upgrade::requests::{self, OpenSource};
+use coordination::rollout::order::NO_REPORT;
 
 /// The plan names the pods of this many nodes, and this many objects of each removed resource.
 const MAX_NAMED: usize = 20;
@@ -201,7 +202,8 @@ fn start_configured_rollout(
     }
     // An empty rollout would end the latest one's catching up and its rollback.
     if plan.steps.is_empty() {
-        let passed_over = plan.passed_over.first_key_value();
+        // A node that joins has no report yet.
+        let passed_over = plan.passed_over.iter().find(|(_, reason)| *reason != NO_REPORT);
         return passed_over.map_or(Ok(()), |(node, reason)| Err(HostError::unexpected(format!("{node}: {reason}"))));
     }
     if let Some(stopped) = state.rollout.as_ref().filter(|rollout| rollout.failure.is_some()) {

@@ -41,13 +41,17 @@ pub fn repair_records(root: &SystemRoot, this_node: &ThisNode, store: &Enrolment
     Ok(())
 }
 
-/// Notes the control planes' node keys once all of them are new.
+/// Notes the control planes' node keys, after the replacement has ended. The note follows the records, because a control
+/// plane may catch up later, or be removed or replaced.
 pub(super) fn remember_node_keys(root: &SystemRoot, store: &EnrolmentStore) -> Result<(), HostError> {
     let mut node_keys = BTreeMap::new();
     for NodeObject { record, .. } in list_control_planes(store)? {
         if !store.is_removed(&record.public_key)? {
             node_keys.insert(record.name, record.public_key);
         }
+    }
+    if key_ring::read_ring(root)?.node_keys == node_keys {
+        return Ok(());
     }
     key_ring::update_ring(root, |ring| {
         ring.node_keys = node_keys;

@@ -117,7 +117,6 @@ fn settle_control_plane(
         key_ring::update_ring(root, |ring| Ok(std::mem::take(&mut ring.local.has_restored_data)))?;
     } else if ring.stage == KeyStage::Drop
         && ring.find_new_identity().is_some()
-        && ring.node_keys.is_empty()
         && rollout.is_some_and(KeyRollout::has_ended)
     {
         records::remember_node_keys(root, &store)?;
