@@ -162,7 +162,7 @@ fn check_recipe(env: &mut TestEnvironment) -> Result<()> {
     println!("       the machine has taken os-2");
 
     // Without `panic=`, only the watchdog ends this.
-    let hang = "sysctl kernel.panic=0; sync; systemd-run --on-active=2 sh -c 'echo c >/proc/sysrq-trigger'";
+    let hang = "echo 0 >/proc/sys/kernel/panic; sync; systemd-run --on-active=2 sh -c 'echo c >/proc/sysrq-trigger'";
     let count_boots = "kubeboot status | grep -o ', boot [0-9]*$'";
     let boots = host.run(count_boots)?;
     await_condition("the kernel to hang", || {
