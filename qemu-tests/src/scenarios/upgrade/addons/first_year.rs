@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{add_volume, await_addons, build_pod, run_cases, run_script, start_pod};
 use crate::kubectl::{Kubectl, command_in_namespace};
 use crate::machine::Volume;
-use crate::page::{Shell, parse_steps, read_page};
+use crate::page::{Shell, Step, parse_steps, read_page};
 use crate::scenario::{STOP_TIMEOUT, TestEnvironment, check_contains};
 use crate::scenarios::join::{FOUNDER, await_node_ready};
 use crate::scenarios::upgrade::QUICK_TRIAL;
@@ -110,10 +110,12 @@ fn check_host_paths(cluster: &mut UpgradeCluster) -> Result<()> {
     }
     let both = "grep written /mnt/data/file; grep written /srv/kubernetes/file";
     run_script(&cluster.kubectl, OTHER, both)?;
+    run_script(&cluster.kubectl, OTHER, "mkdir /mnt/empty; chattr +i /mnt/empty; chown 1000 /srv/; chmod 770 /srv/")?;
+    let kept = &*format!("{both}; stat --format=%u:%a /srv/ | grep -x 1000:770");
     cluster.kubectl.run(&["delete", "pods", "--namespace=kube-system", "mnt", "srv"])?;
     cluster.run(&["reset", "--yes"], 0, &["DELETED", "- /mnt/data", "- /srv/kubernetes"])?;
     cluster.run(&["reset", "--cancel"], 0, &[])?;
-    for (flags, script) in [(&["--keep-volumes"][..], both), (&[], "test -z \"$(find /mnt/ /srv/ -mindepth 1)\"")] {
+    for (flags, script) in [(&["--keep-volumes"][..], kept), (&[], "test -z \"$(find /mnt/ /srv/ -mindepth 1)\"")] {
         cluster.run_on_founder(&["node", "remove", OTHER, "--yes", "--without-drain"], 0, &[])?;
         cluster.reset_removed_worker(flags)?;
         cluster.restart_if_stopped()?;
@@ -169,6 +171,7 @@ fn enter_folder(cluster: &UpgradeCluster) -> Result<Command> {
 }
 
 /// Makes an array and a volume group as `docs/bare-metal.md` says, and beside each one as a guest in a pod would.
+/// At the end, the node takes those over.
 pub(in crate::scenarios::upgrade) fn check_arrays(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start_after(env, &[], |env, specs| {
         for name in ["c", "d", "e", "f", "g"] {
@@ -180,14 +183,16 @@ pub(in crate::scenarios::upgrade) fn check_arrays(env: &mut TestEnvironment) -> 
         Ok(())
     })?;
     let page = read_page("bare-metal.md")?;
-    let steps = parse_steps(&page).into_iter().filter(|step| step.heading == "Mirrors and LVM");
-    let disks = [("/dev/sdb", "/dev/ubdc"), ("/dev/sdc", "/dev/ubdd"), ("/dev/sdd", "/dev/ubde")];
-    for step in steps {
-        cluster.run_script(&disks.iter().fold(step.commands.to_owned(), |text, (from, to)| text.replace(from, to)))?;
-    }
+    let steps: Vec<_> = parse_steps(&page).into_iter().filter(|step| step.heading == "Mirrors and LVM").collect();
+    let [create, take_over] = &steps[..] else { anyhow::bail!("expected two blocks of commands, found {steps:?}") };
+    let follow = |cluster: &UpgradeCluster, step: &Step<'_>, names: [(&str, &str); 3]| {
+        cluster.run_script(&names.iter().fold(step.commands.to_owned(), |text, (from, to)| text.replace(from, to)))
+    };
+    follow(cluster, create, [("/dev/sdb", "/dev/ubdc"), ("/dev/sdc", "/dev/ubdd"), ("/dev/sdd", "/dev/ubde")])?;
     cluster.run_script(
         "mdadm --create /dev/md/guest --run --homehost=guest --level=1 --force --raid-devices=1 /dev/ubdf
-         vgcreate guest /dev/ubdg; for group in data guest; do lvcreate --size 8M --name first $group; done",
+         vgcreate guest /dev/ubdg; for group in data guest; do lvcreate --size 8M --name first $group; done
+         for device in /dev/md/guest /dev/guest/first; do echo kept | dd of=$device conv=fsync; done",
     )?;
     cluster.machine.press_power_button()?;
     cluster.machine.wait_until_stopped(STOP_TIMEOUT)?;
@@ -215,10 +220,13 @@ pub(in crate::scenarios::upgrade) fn check_arrays(env: &mut TestEnvironment) -> 
     )?;
     let last = forged.lines().skip_while(|line| *line != "NAME").skip(1);
     ensure!(last.count() == 2 && !forged.contains("lvm-activate-forged"), "a pod's volume is active:\n{forged}");
+    follow(cluster, take_over, [("md/volumes", "md/guest"), ("/dev/sdb /dev/sdc", "/dev/ubdf"), (" data", " guest")])?;
     cluster.machine.press_power_button()?;
     cluster.machine.wait_until_stopped(STOP_TIMEOUT)?;
     fs::File::create(&cluster.spec.volumes[2].path)?.set_len(128 << 20)?;
     cluster.await_reboot()?;
     let found = run_script(&cluster.kubectl, FOUNDER, "cat /proc/mdstat /proc/mounts")?;
-    check_contains(&found, &["[U_]", DISK_FOLDER]).context("the mirror lacks a disk")
+    check_contains(&found, &["[U_]", DISK_FOLDER]).context("the mirror lacks a disk")?;
+    let read = "for device in /dev/md/guest /dev/guest/first; do head -c 5 $device | grep -x kept; done";
+    run_script(&cluster.kubectl, FOUNDER, read).map(drop).context("the array and the group that were taken over")
 }
