@@ -56,9 +56,21 @@ const SUPERBLOCK_SIZE: usize = 1024;
 /// # Errors
 /// The disk has no such partition, or can't be written.
 pub fn damage_var(disk: &Path) -> Result<()> {
+    erase_superblocks(disk, &SUPERBLOCK_OFFSETS)
+}
+
+/// Erases only the superblock that the kernel reads.
+///
+/// # Errors
+/// The disk has no such partition, or can't be written.
+pub fn damage_first_superblock(disk: &Path) -> Result<()> {
+    erase_superblocks(disk, &SUPERBLOCK_OFFSETS[..1])
+}
+
+fn erase_superblocks(disk: &Path, offsets: &[u64]) -> Result<()> {
     let (start, _) = find_partition(disk, VAR_LABEL)?;
     let file = fs::File::options().write(true).open(disk).with_context(|| format!("can't open {}", disk.display()))?;
-    for offset in SUPERBLOCK_OFFSETS {
+    for offset in offsets {
         file.write_all_at(&[0; SUPERBLOCK_SIZE], start + offset)
             .with_context(|| format!("can't damage {}", disk.display()))?;
     }

@@ -12,7 +12,7 @@ use image_builder::cache::hash_file;
 
 use crate::disk::{self, MountedVar};
 use crate::machine::{Volume, report_channel};
-use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, Scenario, TestEnvironment, await_configured};
+use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, READY_TIMEOUT, Scenario, TestEnvironment, await_configured};
 use crate::volumes;
 
 /// The scenarios of this file.
@@ -113,12 +113,24 @@ fn measure_var_after_boot(env: &mut TestEnvironment, disk: &Path) -> Result<u64>
     MountedVar::mount_writable(disk)?.size_mib()
 }
 
+/// With only its first superblock erased, the file system has errors that e2fsck repairs only on request.
+fn check_repair(env: &mut TestEnvironment, disk: &Path) -> Result<()> {
+    disk::damage_first_superblock(disk)?;
+    let spec = env.build_init_spec(disk);
+    let mut machine = env.start_machine(spec)?;
+    machine.console().wait_for_text("type repair: ", OUTPUT_TIMEOUT)?;
+    machine.type_line("repair")?;
+    machine.report().wait_for_text("\"configured\"", READY_TIMEOUT)?;
+    machine.cut_power()
+}
+
 fn check_damaged_state(env: &mut TestEnvironment) -> Result<()> {
     let disk = env.create_disk()?;
     let spec = env.build_init_spec(&disk);
     let mut machine = env.start_machine(spec)?;
     await_configured(&*machine)?;
     machine.cut_power()?;
+    check_repair(env, &disk)?;
     disk::damage_var(&disk)?;
     let spec = env.build_init_spec(&disk);
     let mut machine = env.start_machine(spec)?;

@@ -29,6 +29,9 @@ pub enum CheckId {
     ScheduledPod,
     #[serde(rename = "kubelet.config")]
     KubeletConfig,
+    /// The disk of `storage.disk` is mounted and works. `kubeboot status` has this check and the next one too.
+    VolumeDisk,
+    ContainerDisk,
     /// This program runs, and as the trial wants it.
     #[serde(skip)]
     Program(String),
@@ -45,7 +48,6 @@ pub enum CheckId {
     Disk,
     /// The kubelet refuses no pods for lack of disk space, memory or process IDs.
     Pressure,
-    VolumeDisk,
     EtcdSpace,
     Authorities,
     Address,
@@ -66,6 +68,11 @@ impl CheckId {
 
     pub fn is_workload(&self) -> bool {
         matches!(self, CheckId::Workload(_))
+    }
+
+    /// Returns whether the check can vanish without a fault: a workload may leave, and a setting name no disk any more.
+    pub fn may_vanish(&self) -> bool {
+        matches!(self, CheckId::Workload(_) | CheckId::VolumeDisk | CheckId::ContainerDisk)
     }
 
     /// Returns whether the check can fail because of pods on other nodes.

@@ -335,6 +335,11 @@ pub const SCENARIOS: &[Scenario] = &[
         addons::field_trials::check_control_planes,
     ),
     define_rollouts(
+        "Field trials: further disks grow, fail, are repaired and move",
+        2,
+        addons::field_trials::disks::check_disks,
+    ),
+    define_rollouts(
         "Field trials: no credential comes back unannounced, and an admin always gets through",
         2,
         addons::field_trials::check_credentials,

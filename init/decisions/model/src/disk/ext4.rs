@@ -35,6 +35,14 @@ pub fn lacks_project_quotas(superblock: &[u8; SUPERBLOCK_BYTES]) -> bool {
     parse_length(superblock).is_some() && features & RO_COMPAT_QUOTA_AND_PROJECT == 0
 }
 
+/// Returns the label, if these bytes are a superblock or were one before some of them were damaged. blkid recognises
+/// none with a wrong checksum. wipefs(8) clears only the magic number, and nothing counts after that.
+pub fn find_label(superblock: &[u8; SUPERBLOCK_BYTES]) -> Option<String> {
+    let magic = u16::from_le_bytes([superblock[0x38], superblock[0x39]]);
+    let label = String::from_utf8_lossy(&superblock[0x78..0x88]).trim_end_matches('\0').to_owned();
+    (magic == MAGIC || (magic != 0 && label.starts_with("kubeboot"))).then_some(label)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::disk::ext4::*;
@@ -52,6 +60,18 @@ mod tests {
             bytes[offset..offset + 4].copy_from_slice(&value.to_le_bytes());
         }
         bytes
+    }
+
+    #[test]
+    fn damaged_superblock_is_found_until_it_is_wiped() {
+        let mut superblock = build_superblock(1 << 20, 0);
+        assert_eq!(find_label(&superblock).as_deref(), Some(""));
+        superblock[0x38] = b'X';
+        assert_eq!(find_label(&superblock), None);
+        superblock[0x78..0x88].copy_from_slice(b"kubeboot-volumes");
+        assert_eq!(find_label(&superblock).as_deref(), Some("kubeboot-volumes"));
+        superblock[0x38..0x3a].fill(0);
+        assert_eq!(find_label(&superblock), None);
     }
 
     #[test]

@@ -83,6 +83,11 @@ pub enum VarError {
 }
 
 impl VarError {
+    /// Whether `e2fsck -y` may help.
+    pub fn may_be_repaired(&self) -> bool {
+        matches!(self, VarError::Damaged { .. } | VarError::Unmountable { .. })
+    }
+
     /// Builds the error report for people.
     pub fn to_report(&self) -> ErrorReport {
         match self {
@@ -139,8 +144,8 @@ impl VarError {
             reasons: vec![self.to_string()],
             state: "It is not mounted, and it is never formatted again.".to_owned(),
             fix: vec![
-                "start the machine once with fsck.repair=yes on its kernel command line: it repairs what it can, \
-                 and deletes the rest,"
+                "type repair on this console, or start the machine once with fsck.repair=yes on its kernel command \
+                 line: either repairs what it can, and deletes the rest,"
                     .to_owned(),
                 "or restore the disk from a backup,".to_owned(),
                 "or start over with a new disk, without the volumes of this one.".to_owned(),

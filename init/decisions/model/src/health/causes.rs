@@ -17,7 +17,9 @@ fn list_possible_causes(result: &HealthCheckResult) -> &'static [CheckId] {
         CheckId::Flannel => &[CheckId::Network, CheckId::Registration],
         CheckId::PodTraffic => &[CheckId::Address, CheckId::Flannel],
         CheckId::SystemPods if result.observed == NO_DNS_ANSWER => &[CheckId::Dns],
-        CheckId::StaticPods | CheckId::SystemPods | CheckId::Addons => &[CheckId::Var, CheckId::Api],
+        CheckId::StaticPods | CheckId::SystemPods | CheckId::Addons => {
+            &[CheckId::Var, CheckId::ContainerDisk, CheckId::Api]
+        }
         CheckId::Dns => &[CheckId::Api, CheckId::KubeProxy, CheckId::Flannel, CheckId::PodTraffic],
         _ => &[],
     }

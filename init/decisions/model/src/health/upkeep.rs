@@ -21,9 +21,9 @@ pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
     if disk.available >= disk.reserve() / 4 * 5 {
         return Ok(state);
     }
-    let mut fix = Fix::new("enlarge the disk and restart the machine, or delete pods");
+    let mut fix = Fix::new("enlarge the disk and restart the machine, or delete pods or their files in /mnt and /srv");
     if is_control_plane {
-        fix = fix.say(" or snapshots (").run_here("kubeboot etcd delete SNAPSHOT").say(")");
+        fix = fix.say(", or snapshots (").run_here("kubeboot etcd delete SNAPSHOT").say(")");
     }
     // Rounded, the free space and the reserve may look the same.
     let limit = match disk.spare() {

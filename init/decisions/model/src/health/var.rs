@@ -26,7 +26,7 @@ pub fn describe_unreadable_var(name: &str, problem: impl std::fmt::Display) -> (
     (format!("/var can be neither written nor read ({problem}), so no pod can start here"), fix)
 }
 
-fn advise_on_disk(name: &str, flag: &str) -> Fix {
+pub(crate) fn advise_on_disk(name: &str, flag: &str) -> Fix {
     Fix::new("look for errors of the disk with ")
         .run_here("kubeboot logs --kernel")
         .say(", then let a boot check the file system: ")

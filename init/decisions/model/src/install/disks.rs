@@ -4,6 +4,7 @@ use base::console_text::replace_control_characters;
 use configuration::settings::install::{Condition, DiskRule, normalize};
 use serde::Deserialize;
 
+use crate::disk::volumes::Signatures;
 use crate::disk::{EMPTY_LABEL, ESP_LABEL, VAR_LABEL, volumes};
 use crate::facts::matches_glob;
 use crate::install::payload::VOLUME_LABEL_PREFIX;
@@ -11,6 +12,8 @@ use crate::install::payload::VOLUME_LABEL_PREFIX;
 /// Memory, and the areas of an eMMC that are for firmware.
 const IGNORED_NAMES: [&str; 4] = ["/zram", "/ram", "boot0", "boot1"];
 const USER_DATA_LABELS: [&str; 2] = ["cidata", "config-2"];
+/// The tag of the volume groups that a node activates.
+const GROUP_TAG: &[u8] = b"\"kubeboot\"";
 /// The description of a disk that `storage.disk` or `storage.container-disk` has named.
 pub(super) const NODE_DATA: &str = "a node's volumes or containers";
 
@@ -148,36 +151,27 @@ fn judge_contents(device: &BlockDevice) -> DiskContents {
     }
 }
 
-/// What a disk itself shows.
-#[derive(Debug, Clone, Copy)]
-pub struct DiskProbe<'a> {
-    /// The exit code of `blkid --probe --output=export`.
-    pub exit: Option<i32>,
-    pub output: &'a str,
-    pub errors: &'a str,
-    /// The output of `partx --show --noheadings`.
-    pub partitions: &'a str,
-}
-
 /// Corrects udev's view that a disk is empty or another system's. udev also knows of no data and no label if it could
-/// not read, or has found two signatures.
-pub fn judge_probe(listed: &DiskContents, probe: DiskProbe<'_>) -> DiskContents {
-    let find = |key: &str| probe.output.lines().find_map(|line| line.strip_prefix(key));
-    let is_node_data = find("LABEL=").is_some_and(|label| [volumes::LABEL, volumes::CONTAINER_LABEL].contains(&label));
-    match (listed, find("TYPE="), find("PTTYPE=")) {
+/// not read, or has found two signatures. `partitions` is the output of `partx --show --noheadings`.
+pub fn judge_probe(listed: &DiskContents, probe: Signatures<'_>, partitions: &str) -> DiskContents {
+    let (kind, ext4_label) = (probe.find_field("TYPE"), probe.find_ext4_label());
+    // LVM keeps a group's tags as text at the start of each member.
+    let is_own_group = kind == Some("LVM2_member") && probe.start.windows(GROUP_TAG.len()).any(|it| it == GROUP_TAG);
+    let mut labels = probe.find_field("LABEL").into_iter().chain(ext4_label.as_deref());
+    let is_node_data = is_own_group || labels.any(|label| [volumes::LABEL, volumes::CONTAINER_LABEL].contains(&label));
+    match (listed, kind, probe.find_field("PTTYPE")) {
         _ if is_node_data => DiskContents::Foreign(NODE_DATA.to_owned()),
-        _ if probe.partitions.split_whitespace().any(|word| word == VAR_LABEL) => {
+        _ if partitions.split_whitespace().any(|word| word == VAR_LABEL) => {
             DiskContents::Unreadable("its table has a node's /var, which Linux has not recognized".to_owned())
         }
         (DiskContents::Foreign(_), ..) => listed.clone(),
         // blkid(8): several signatures.
         _ if probe.exit == Some(8) => DiskContents::Foreign("signatures that blkid can't tell apart".to_owned()),
-        _ if !matches!(probe.exit, Some(0 | 2)) || !probe.errors.trim().is_empty() => {
-            DiskContents::Unreadable(format!("blkid has failed: {}", probe.errors.trim()))
-        }
+        _ if probe.has_failed() => DiskContents::Unreadable(format!("blkid has failed: {}", probe.errors.trim())),
         (_, Some(kind), _) => DiskContents::Foreign(kind.to_owned()),
         // Linux shows no partitions of a damaged table, or of a kind that it lacks.
-        (_, _, Some(kind)) if !probe.partitions.trim().is_empty() => DiskContents::Foreign(format!("a {kind} table")),
+        (_, _, Some(kind)) if !partitions.trim().is_empty() => DiskContents::Foreign(format!("a {kind} table")),
+        (_, _, None) if ext4_label.is_some() => DiskContents::Foreign("a damaged ext4".to_owned()),
         _ => DiskContents::Empty,
     }
 }

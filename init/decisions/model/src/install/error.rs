@@ -28,6 +28,8 @@ pub enum ChoiceError {
         disk: String,
         found: String,
     },
+    /// This disk is empty, but another one has kubeboot or can't be read.
+    BesideNode(String),
     /// These disks have an installed system, and the settings choose none of them.
     SeveralInstalled(Vec<String>),
 }
@@ -51,6 +53,10 @@ impl ChoiceError {
             ChoiceError::OfNode { disk, found } => {
                 (format!("{disk} has data, which no setting erases on a machine that was a node: {found}"), by_serial)
             }
+            ChoiceError::BesideNode(disk) => (
+                format!("{disk} is empty, but another disk has kubeboot or can't be read, and may be meant"),
+                by_serial,
+            ),
             ChoiceError::SeveralInstalled(disks) => {
                 (format!("kubeboot is installed on {}", disks.join(" and ")), by_serial)
             }

@@ -7,12 +7,10 @@ pub mod payload;
 #[cfg(test)]
 mod tests;
 
-pub use disks::{
-    DiskContents, DiskPartition, DiskProbe, InstallDisk, judge_probe, parse_block_devices, render_disk_table,
-};
+pub use disks::{DiskContents, DiskPartition, InstallDisk, judge_probe, parse_block_devices, render_disk_table};
 pub use error::ChoiceError;
 
-use configuration::settings::install::{DiskRule, InstallSettings};
+use configuration::settings::install::{Condition, DiskRule, InstallSettings};
 
 use crate::disk::MIN_DISK_BYTES;
 use crate::install::disks::NODE_DATA;
@@ -69,6 +67,10 @@ pub fn choose_action<'a>(
         DiskContents::Foreign(found) if found == NODE_DATA || disks.iter().any(is_kubeboot) => {
             return Err(ChoiceError::OfNode { disk: disk.path.clone(), found: found.clone() });
         }
+        // The rule may have fitted the node's disk at the installation.
+        DiskContents::Empty if disks.iter().any(is_kubeboot) && !names_one_disk_for_good(settings) => {
+            return Err(ChoiceError::BesideNode(disk.path.clone()));
+        }
         DiskContents::Foreign(found) if settings.erase != Some(true) => {
             return Err(ChoiceError::HasData { disk: disk.path.clone(), found: found.clone() });
         }
@@ -81,6 +83,17 @@ pub fn choose_action<'a>(
         DiskContents::Empty | DiskContents::Foreign(_) | DiskContents::Reserved(_) => false,
     };
     Ok(InstallerAction::Install(InstallTarget { disk, keeps_var }))
+}
+
+/// Whether the rule fits the same disk at every boot.
+fn names_one_disk_for_good(settings: &InstallSettings) -> bool {
+    let is_lasting = |condition: &Condition| match condition {
+        Condition::Serial(_) => true,
+        Condition::Path(path) => path.starts_with("/dev/disk/by-id/"),
+        Condition::Any | Condition::Model(_) | Condition::Size(_) => false,
+    };
+    let rule = settings.disk.as_deref().and_then(|text| text.parse::<DiskRule>().ok());
+    rule.is_some_and(|rule| rule.0.iter().any(is_lasting))
 }
 
 /// Returns the values of `install.reinstall` that the disk has had after this installation.

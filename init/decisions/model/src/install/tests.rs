@@ -1,5 +1,6 @@
 use proptest::prelude::*;
 
+use crate::disk::volumes::Signatures;
 use crate::install::boot_options::{find_boot_option, has_next_option};
 use crate::install::*;
 
@@ -68,7 +69,7 @@ fn disk_that_cannot_be_read_is_never_erased_by_a_setting() {
 #[test]
 fn disk_is_asked_for_what_udev_has_missed() {
     let judge = |listed: &DiskContents, exit, output, partitions| {
-        let contents = judge_probe(listed, DiskProbe { exit: Some(exit), output, errors: "", partitions });
+        let contents = judge_probe(listed, Signatures { exit: Some(exit), output, errors: "", start: &[] }, partitions);
         choose(&[contents], "disk=auto erase=true")
     };
     let empty = DiskContents::Empty;
@@ -78,9 +79,67 @@ fn disk_is_asked_for_what_udev_has_missed() {
     assert!(judge(&empty, 4, "", "").contains("can't be read"));
     assert!(judge(&empty, 0, "LABEL=kubeboot-volumes\nTYPE=ext4\n", "").contains("a node's volumes"));
     assert!(judge(&foreign(), 0, "PTTYPE=gpt\n", "6 2048 4095 2048 1M kubeboot-var\n").contains("a node's /var"));
-    let table = DiskProbe { exit: Some(0), output: "PTTYPE=dos\n", errors: "", partitions: "" };
-    assert_eq!(judge_probe(&empty, table), empty);
-    assert_ne!(judge_probe(&empty, DiskProbe { partitions: "1 2048 4095 2048 1M\n", ..table }), empty);
+    let table = Signatures {
+        exit: Some(0),
+        output: "PTTYPE=dos
+",
+        errors: "",
+        start: &[],
+    };
+    assert_eq!(judge_probe(&empty, table, ""), empty);
+    assert_ne!(
+        judge_probe(
+            &empty,
+            table,
+            "1 2048 4095 2048 1M
+"
+        ),
+        empty
+    );
+}
+
+#[test]
+fn damaged_superblock_and_a_tagged_volume_group_are_data() {
+    let judge = |output, start: &[u8], parameters| {
+        let found = Signatures { exit: Some(0), output, errors: "", start };
+        choose(&[judge_probe(&DiskContents::Empty, found, "")], parameters)
+    };
+    let mut start = [0; 4096];
+    start[1080..1082].copy_from_slice(&[0x53, 0xef]);
+    assert_eq!(judge("", &start, "disk=auto"), "/dev/a has data: a damaged ext4");
+    start[1144..1160].copy_from_slice(b"kubeboot-volumes");
+    assert!(judge("", &start, "disk=auto erase=true").contains("a node's volumes"));
+    let judge_group = |text: &str| {
+        judge(
+            "TYPE=LVM2_member
+",
+            text.as_bytes(),
+            "disk=auto erase=true",
+        )
+    };
+    assert!(
+        judge_group(
+            "data {
+tags = [\"kubeboot\"]"
+        )
+        .contains("a node's volumes")
+    );
+    assert_eq!(
+        judge_group(
+            "pve {
+flags = []"
+        ),
+        "erase /dev/a"
+    );
+}
+
+#[test]
+fn empty_disk_beside_a_node_is_written_only_if_it_is_named_for_good() {
+    for other in [installed("1"), DiskContents::Unreadable("Input/output error".into())] {
+        let disks = [DiskContents::Empty, other];
+        assert!(choose(&disks, "disk=/dev/a reinstall=2").contains("another disk has kubeboot"));
+        assert_eq!(choose(&disks, "disk=serial:s-a reinstall=2"), "erase /dev/a");
+    }
 }
 
 #[test]

@@ -81,7 +81,7 @@ pub fn check_workloads(pods: &[ObservedPod], now: Option<UnixSeconds>) -> Vec<He
 /// unless it belongs to a workload that has left the node.
 pub fn find_failures(baseline: &BTreeSet<CheckId>, results: &[HealthCheckResult]) -> Vec<HealthCheckResult> {
     let failed = results.iter().filter(|result| !result.pass && baseline.contains(&result.check)).cloned();
-    let missing = baseline.iter().filter(|check| !check.is_workload() && results.iter().all(|it| it.check != **check));
+    let missing = baseline.iter().filter(|check| !check.may_vanish() && results.iter().all(|it| it.check != **check));
     failed.chain(missing.map(|check| HealthCheckResult::new(check.clone(), Err(NOT_CHECKED)))).collect()
 }
 

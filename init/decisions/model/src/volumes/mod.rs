@@ -101,7 +101,8 @@ pub fn parse_report(node: &Node) -> Option<Vec<VolumeFolder>> {
 #[serde(default, rename_all = "kebab-case")]
 pub struct LocalVolume {
     pub name: String,
-    /// The name of its folder. It differs from `name` only if an admin has written the object.
+    /// The name of its folder. It differs from `name` only if an admin has written the object. Empty for a volume of
+    /// another provisioner.
     pub folder: String,
     pub on_disk: bool,
     /// Empty if an admin has written the object for no single node.
@@ -118,7 +119,7 @@ pub struct LocalVolume {
 impl LocalVolume {
     /// Returns none for a volume of another kind.
     pub fn from_object(volume: &PersistentVolume) -> Option<Self> {
-        let PersistentVolume { metadata, spec, status } = volume;
+        let spec = &volume.spec;
         let path = &spec.local.as_ref().or(spec.host_path.as_ref())?.path;
         let find_below = |parent: &str| path.strip_prefix(parent)?.strip_prefix('/')?.split('/').next();
         let on_disk = find_below(DISK_FOLDER);
@@ -126,16 +127,35 @@ impl LocalVolume {
         let mut requirements =
             spec.node_affinity.required.node_selector_terms.iter().flat_map(|term| &term.match_expressions);
         let host = requirements.find(|it| it.key == "kubernetes.io/hostname" && it.operator == "In");
+        let node = host.filter(|it| it.values.len() == 1).map(|it| it.values.concat()).unwrap_or_default();
         Some(LocalVolume {
-            name: metadata.name.clone(),
             folder: folder.to_owned(),
             on_disk: on_disk.is_some(),
-            node: host.filter(|it| it.values.len() == 1).map(|it| it.values.concat()).unwrap_or_default(),
+            ..Self::without_folder(volume, node)
+        })
+    }
+
+    /// Returns a volume of any kind if only this node can use it. Drivers name the node under keys of their own.
+    pub fn find_on_node(volume: &PersistentVolume, node: &str) -> Option<Self> {
+        let terms = &volume.spec.node_affinity.required.node_selector_terms;
+        let mut requirements = terms.iter().map(|term| term.match_expressions.iter());
+        let is_tied =
+            !terms.is_empty() && requirements.all(|mut it| it.any(|it| it.operator == "In" && it.values == [node]));
+        let own = Self::from_object(volume).filter(|it| it.node == node);
+        own.or_else(|| is_tied.then(|| Self::without_folder(volume, node.to_owned())))
+    }
+
+    fn without_folder(PersistentVolume { metadata, spec, status }: &PersistentVolume, node: String) -> Self {
+        LocalVolume {
+            name: metadata.name.clone(),
+            folder: String::new(),
+            on_disk: false,
+            node,
             claim: spec.claim_ref.as_ref().map(|claim| format!("{}/{}", claim.namespace, claim.name)),
             size: spec.capacity.storage.clone(),
             phase: if metadata.deletion_timestamp.is_some() { "Terminating".to_owned() } else { status.phase.clone() },
             created: metadata.creation_timestamp.parse::<Timestamp>().map_or(0, Timestamp::unix),
-        })
+        }
     }
 }
 
@@ -221,15 +241,21 @@ impl VolumeMismatch {
                 limit_text(folder.claim.as_deref().unwrap_or("NAMESPACE/NAME"))
             ),
             Self::MissingFolder(volume) if volume.on_disk => {
-                format!("attach the node's storage.disk and restart the machine; or, {}", give_up(volume))
+                format!(
+                    "let the node's setting storage.disk name the disk that has it, and restart the machine; or, {}",
+                    give_up(volume)
+                )
             }
             Self::MissingFolder(volume) => give_up(volume),
             Self::MissingNode(volume) => format!(
                 "if only the Node was deleted, a boot registers it again: kubeboot node reboot {0} --without-drain. If \
                  the node was removed: kubeboot --node ADDRESS reset --keep-volumes --reboot, for a worker then \
-                 kubeboot node free-name {0}, and let it join with a token. Only if the machine is lost, {1}",
+                 kubeboot node free-name {0}, and let it join with a token. If its storage.disk is in another node \
+                 now: kubeboot volume adopt {2} --claim {3}. Only if its data is lost, {1}",
                 limit_text(&volume.node),
-                give_up(volume)
+                give_up(volume),
+                limit_text(&volume.folder),
+                limit_text(volume.claim.as_deref().unwrap_or("NAMESPACE/NAME"))
             ),
         }
     }

@@ -33,7 +33,7 @@ impl OrphanRefusal {
             Self::NotOrphaned { .. } => "take a folder in the state Orphaned from: kubeboot volume list",
             Self::HasVolume(_) => {
                 "a folder with a PersistentVolume goes with its claim. One of the same name on another node stays until \
-                 that PersistentVolume is gone."
+                 that PersistentVolume or its node is gone."
             }
             Self::ClaimHasVolume { .. } => {
                 "name a new claim with --claim. Or stop the pods of this one and delete it, which destroys the data of \
@@ -50,20 +50,32 @@ impl OrphanRefusal {
 pub struct Orphan {
     pub node: String,
     pub folder: VolumeFolder,
+    /// The PersistentVolume that the folder had on a node that is gone, before its disk was moved.
+    pub replaces: Option<LocalVolume>,
 }
 
 impl Orphan {
     pub fn find(inventory: &VolumeInventory, node: &str, name: &str) -> Result<Self, OrphanRefusal> {
-        let is_in_the_way =
-            |it: &&LocalVolume| it.name == name || (it.folder == name && [node, ""].contains(&&*it.node));
+        let is_left_behind =
+            |it: &LocalVolume| it.name == name && !it.node.is_empty() && !inventory.folders.contains_key(&it.node);
+        let is_in_the_way = |it: &&LocalVolume| {
+            !is_left_behind(it) && (it.name == name || (it.folder == name && [node, ""].contains(&&*it.node)))
+        };
+        let replaces = inventory.volumes.iter().find(|it| is_left_behind(it)).cloned();
         if let Some(volume) = inventory.volumes.iter().find(is_in_the_way) {
             return Err(OrphanRefusal::HasVolume(Box::new(volume.clone())));
         }
         let folders = inventory.folders.get(node).and_then(Option::as_deref).unwrap_or_default();
         match folders.iter().find(|folder| folder.name == name && folder.orphaned) {
-            Some(folder) => Ok(Orphan { node: node.to_owned(), folder: folder.clone() }),
+            Some(folder) => Ok(Orphan { node: node.to_owned(), folder: folder.clone(), replaces }),
             None => Err(OrphanRefusal::NotOrphaned { node: node.to_owned(), folder: name.to_owned() }),
         }
+    }
+
+    /// A folder whose earlier PersistentVolume is still bound goes only to that claim, which `claim` is as `NAMESPACE/NAME`.
+    pub fn check_earlier_claim(&self, claim: &str) -> Result<(), OrphanRefusal> {
+        let bound = self.replaces.iter().filter(|it| it.phase == "Bound").find_map(|it| it.claim.clone());
+        bound.filter(|it| it != claim).map_or(Ok(()), |it| Err(OrphanRefusal::StillClaimed(it)))
     }
 
     fn format_size(&self) -> String {

@@ -42,7 +42,7 @@ fn restore_leaves_folders_without_volumes_and_the_reverse() {
     assert!(found[0].suggest_fix().contains("kubeboot volume adopt pvc-1 --claim shop/db"));
     assert!(found[1].suggest_fix().ends_with("kubectl delete pvc --namespace shop db"));
     let fix = found[2].suggest_fix();
-    let (keeping, destroying) = fix.split_once("Only if the machine is lost").unwrap();
+    let (keeping, destroying) = fix.split_once("Only if its data is lost").unwrap();
     assert!(keeping.contains("node reboot gone --without-drain") && keeping.contains("reset --keep-volumes"), "{fix}");
     assert!(!keeping.contains("kubectl delete") && destroying.ends_with("--namespace shop db"), "{fix}");
 }
@@ -71,6 +71,33 @@ fn volume_is_known_by_its_path_whoever_wrote_it() {
     assert_eq!(read("/var/lib/kubeboot/volumes/pvc-1/data"), Some(("w-1".into(), "pvc-1".into(), false)));
     assert_eq!(read("/var/lib/kubeboot/volumes/disk/pvc-1/data"), Some(("w-1".into(), "pvc-1".into(), true)));
     assert_eq!(read("/mnt/pvc-1/data"), None);
+}
+
+#[test]
+fn volume_of_any_driver_is_on_a_node_if_no_other_can_use_it() {
+    let is_on_worker = |terms: &[&[&str]]| {
+        let build =
+            |values| json!({"matchExpressions": [{"key": "openebs.io/nodename", "operator": "In", "values": values}]});
+        let spec =
+            json!({"nodeAffinity": {"required": {"nodeSelectorTerms": Vec::from_iter(terms.iter().map(build))}}});
+        LocalVolume::find_on_node(&serde_json::from_value(json!({"spec": spec})).unwrap(), "w-1").is_some()
+    };
+    assert!(is_on_worker(&[&["w-1"]]));
+    for terms in [&[][..], &[&["w-2"][..]], &[&["w-1", "w-2"]], &[&["w-1"], &["w-2"]]] {
+        assert!(!is_on_worker(terms), "{terms:?}");
+    }
+}
+
+#[test]
+fn moved_folder_replaces_its_volume_only_if_that_node_is_gone() {
+    let find = |node: &str| {
+        let volumes = vec![build_volume("pvc-1", node, "Bound", 900)];
+        orphans::Orphan::find(&build_inventory(vec![build_folder("pvc-1", true)], volumes), "w-1", "pvc-1")
+    };
+    assert!(matches!(find("old"), Err(orphans::OrphanRefusal::HasVolume(_))));
+    let orphan = find("gone").unwrap();
+    assert!(orphan.replaces.is_some() && orphan.check_earlier_claim("shop/db").is_ok());
+    assert!(orphan.check_earlier_claim("shop/other").is_err());
 }
 
 #[test]

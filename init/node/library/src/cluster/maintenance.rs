@@ -52,7 +52,7 @@ fn needs_cordon(api: &ApiClient, name: &str) -> Result<bool, ApiError> {
     Ok(api.read_node(name)?.is_some_and(|node| !node.spec.unschedulable))
 }
 
-/// Cordons the node while its `/var` is read-only, and undoes that afterwards.
+/// Cordons the node while its `/var` or its containers' disk is read-only, and undoes that afterwards.
 pub fn update_var_cordon(api: &ApiClient, name: &str, is_read_only: bool) -> Result<(), ApiError> {
     let Some(patch) = api.read_node(name)?.and_then(|node| var::plan_cordon(&node, is_read_only)) else {
         return Ok(());
@@ -61,9 +61,9 @@ pub fn update_var_cordon(api: &ApiClient, name: &str, is_read_only: bool) -> Res
     match is_read_only {
         true => warn!(
             "{}",
-            Problem::new("/var is read-only, so this node is cordoned", Fix::new("see ").run_here("kubeboot status"))
+            Problem::new("a disk has failed, so this node is cordoned", Fix::new("see ").run_here("kubeboot status"))
         ),
-        false => info!("/var can be written again"),
+        false => info!("the disks can be written again"),
     }
     Ok(())
 }

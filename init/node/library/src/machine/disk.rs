@@ -37,9 +37,14 @@ const REPART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The mounted device does not lead to partitions of a disk, or the disk's table can't be read; described in a
 /// message.
 pub fn find_disks_of_mount(system: &SystemRoot, mounted: &Path) -> Result<Vec<Disk>, HostError> {
-    let metadata = std::fs::metadata(mounted).context(format!("can't read the device of {}", mounted.display()))?;
+    find_disks_below(system, &read_device_number(mounted)?)
+}
+
+/// Returns `MAJOR:MINOR` of the device that has this file.
+pub(super) fn read_device_number(path: &Path) -> Result<String, HostError> {
+    let metadata = std::fs::metadata(path).context(format!("can't read the device of {}", path.display()))?;
     let device = metadata.dev() as rustix::fs::Dev;
-    find_disks_below(system, &format!("{}:{}", major(device), minor(device)))
+    Ok(format!("{}:{}", major(device), minor(device)))
 }
 
 /// Returns the disks below a block device, which is given as `MAJOR:MINOR`.
@@ -151,6 +156,12 @@ fn read_text(path: &Path) -> Result<String, HostError> {
     std::fs::read_to_string(path).context(format!("can't read {}", path.display()))
 }
 
+/// Returns the kernel command line, or nothing if it can't be read.
+pub fn read_command_line(root: &SystemRoot) -> String {
+    let bytes = files::read_optional(&root.path("/proc/cmdline")).ok().flatten().unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
 /// Checks the ext4 file system on `device` as the kernel command line requests. The output of e2fsck goes to the
 /// journal.
 ///
@@ -175,7 +186,7 @@ pub fn check_file_system(device: &Path, command_line: &str) -> Result<FsckOutcom
 ///
 /// # Errors
 /// The device can't be read or has no ext4 file system.
-pub fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError> {
+fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError> {
     let length = ext4::parse_length(&read_superblock(device)?);
     length
         .map(|length| length < partition_length)
@@ -192,7 +203,7 @@ pub fn is_encrypted(device: &Path) -> bool {
 ///
 /// # Errors
 /// It can't be opened.
-pub fn measure_device(device: &Path) -> std::io::Result<u64> {
+fn measure_device(device: &Path) -> std::io::Result<u64> {
     std::io::Seek::seek(&mut File::open(device)?, std::io::SeekFrom::End(0))
 }
 
@@ -206,15 +217,15 @@ pub fn read_superblock(device: &Path) -> Result<[u8; ext4::SUPERBLOCK_BYTES], Ho
     read.map(|()| superblock).context(format!("can't read {}", device.display()))
 }
 
-/// Grows the file system mounted at `mounted` to the end of its partition.
+/// Grows the file system mounted at `mounted` to the end of its device, if that has been enlarged.
 ///
 /// # Errors
-/// The message of systemd-growfs.
-pub fn grow_file_system(mounted: &Path) -> Result<(), HostError> {
-    let mounted = mounted.to_string_lossy();
-    process::run_program("/usr/lib/systemd/systemd-growfs", &[&mounted], GROW_TIMEOUT)
-        .map(drop)
-        .map_err(HostError::from)
+/// The device can't be read, or the message of systemd-growfs.
+pub fn grow_with_device(device: &Path, mounted: &Path) -> Result<(), HostError> {
+    if can_grow(device, measure_device(device)?)? {
+        process::run_program("/usr/lib/systemd/systemd-growfs", &[&mounted.to_string_lossy()], GROW_TIMEOUT)?;
+    }
+    Ok(())
 }
 
 /// Returns why systemd-repart does not create the missing partitions, in its own words. The dry run changes nothing.

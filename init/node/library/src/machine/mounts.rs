@@ -60,13 +60,13 @@ pub fn mount_bind(source: &Path, target: &Path) -> io::Result<()> {
 }
 
 /// Mounts the ext4 file system of the machine's state on `target`: without device files, set-user-ID programs and
-/// access times, and with project quotas enforced.
+/// access times, and with project quotas enforced. Once ext4 has found damage, it writes nothing more.
 ///
 /// # Errors
 /// Those of mount(2).
 pub fn mount_state(source: &Path, target: &Path) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
-    Ok(mount(Some(source), target, Some("ext4"), flags, Some("prjquota"))?)
+    Ok(mount(Some(source), target, Some("ext4"), flags, Some("prjquota,errors=remount-ro"))?)
 }
 
 /// Mounts the EFI system partition, for root only.

@@ -21,6 +21,7 @@ use model::upgrade::trial::{Crash, MAX_CRASHES};
 use protocol::admin::redact::redact_line;
 
 use crate::cluster::health_checks::HealthObserver;
+use crate::machine::volume_disk;
 use crate::state::ThisNode;
 use crate::upgrade::container_logs::{list_log_folders, read_crash_message, read_restart_count};
 use crate::upgrade::probe_pod::ProbePod;
@@ -95,6 +96,7 @@ impl TrialObserver {
         if check_program("kubeboot-agent", &processes).pass {
             results.push(HealthCheckResult::new(CheckId::AdminApi, self.check_admin_api()));
         }
+        results.extend(volume_disk::check_disks(&self.root, &self.this_node));
         results.extend(self.run_node_checks(&processes));
         results.push(check_program("coredns", &processes));
         results.push(HealthCheckResult::new(CheckId::NextBoot, self.check_next_boot()));

@@ -10,7 +10,7 @@ use coordination::node_removal::list_drain_warnings;
 use model::etcd::snapshots::SnapshotKind;
 use node::cluster::maintenance;
 use node::cluster::own_manifests::ApplyOptions;
-use node::cluster::volumes::list_local_volumes;
+use node::cluster::volumes::list_volumes_on_node;
 use node::etcd::snapshots;
 use node::machine::disk::find_read_error;
 use node::state::ThisNode;
@@ -114,8 +114,7 @@ fn dispatch_request(
         }
         MaintenanceRequest::StrandedVolumes { name } => {
             let api = this_node.api_client(root).map_err(HostError::from)?;
-            let mut volumes = run_with_keepalives(sink, || list_local_volumes(&api))?;
-            volumes.retain(|volume| volume.node == *name);
+            let volumes = run_with_keepalives(sink, || list_volumes_on_node(&api, name))?;
             Ok(write_json(sink, &volumes)?)
         }
         MaintenanceRequest::NodeFence { name } => fence::fence_node(root, &this_node, name, sink),

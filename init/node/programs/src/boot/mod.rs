@@ -32,6 +32,7 @@ use base::token::{NodeRole, Seed, compute_fingerprint};
 use configuration::settings::{Role, Settings};
 use context::JoinedNode;
 pub use context::{AddressWait, BootContext, BootGoal, EffectiveConfig, check_role, load_effective_config};
+use model::disk::volumes::DiskPurpose;
 use model::kubernetes;
 use model::kubernetes::addons::policies;
 use model::plan::joined_node_spec::NOT_JOINED_REASON;
@@ -339,8 +340,7 @@ fn render_kubernetes_files(
 
 /// Mounts the disk for containers before containerd starts. Returns the problems, none of which stops the node.
 fn prepare_disks(root: &SystemRoot, settings: &Settings) -> Vec<String> {
-    let disk = settings.addon_values.container_disk.as_deref();
-    let mut problems = Vec::from_iter(disk.and_then(|disk| volume_disk::prepare_container_disk(root, disk)));
+    let mut problems = Vec::from_iter(volume_disk::prepare_disk(root, DiskPurpose::Containers, settings));
     if settings.install.encrypt == Some(true) && !node::machine::is_var_encrypted(root) {
         problems.push("/var is not encrypted: install.encrypt counts only when the installer creates it".to_owned());
     }
@@ -350,7 +350,7 @@ fn prepare_disks(root: &SystemRoot, settings: &Settings) -> Vec<String> {
 /// Prepares the folders of network plugins and of volumes. Returns the problems, none of which stops the node.
 fn prepare_for_pods(root: &SystemRoot, settings: &Settings) -> Vec<String> {
     let mut problems = cni::prepare_folders(root, settings);
-    problems.extend(volume_disk::prepare_disk(root, settings.addon_values.disk.as_deref()));
+    problems.extend(volume_disk::prepare_disk(root, DiskPurpose::Volumes, settings));
     // The cluster may have policies, and may send this machine pods before the program that enforces them runs.
     let is_new = settings.role != Some(Role::Init) && !files::exists(&root.path(policies::FOLDER));
     if is_new && settings.addons.iter().any(|addon| addon == policies::NAME) {

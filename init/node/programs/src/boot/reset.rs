@@ -29,20 +29,20 @@ fn describe_missed_request() -> Problem {
     )
 }
 
-/// The paths below `/var` that a reset removes in addition to [`paths::STATE`]: the data of a node's programs.
-const REMOVED_PATHS: [&str; 11] = [
+/// What a reset removes before it writes anything, because `/var` may be full. The journal is that of the old machine ID.
+const FIRST_REMOVED_PATHS: [&str; 3] = [paths::CONTAINERD_DATA, "/var/log/pods", "/var/log/journal"];
+
+/// The other paths below `/var` that a reset removes in addition to [`paths::STATE`]: the data of a node's programs.
+const REMOVED_PATHS: [&str; 8] = [
     paths::ETCD_DATA,
     paths::KUBELET,
-    paths::CONTAINERD_DATA,
     "/var/lib/cni",
     "/var/lib/flannel",
-    "/var/log/pods",
     "/var/log/containers",
     "/var/log/kubernetes",
     "/var/lib/kube-proxy",
-    // Programs installed by pods, which run as root; and the journal of the old machine ID.
+    // Programs installed by pods, which run as root.
     "/var/opt",
-    "/var/log/journal",
 ];
 
 /// Removes the machine's state in the initrd if a reset was requested. Returns whether one was.
@@ -176,7 +176,7 @@ pub(crate) fn read_node_name(root: &SystemRoot) -> Option<String> {
     node.and_then(|node| node.get("name")?.as_str().map(str::to_owned)).or_else(read_kept)
 }
 
-/// Notes a control plane's other control planes, before anything is removed.
+/// Notes a control plane's other control planes, before its records are removed.
 fn keep_cluster(real: &SystemRoot) -> io::Result<()> {
     let node = files::read_optional(&real.path(paths::NODE_IDENTITY))?.and_then(|it| NodeIdentity::parse(&it).ok());
     let (Some(node), Some(pinned)) = (node, never_ready::read_pinned_settings(real)) else { return Ok(()) };
@@ -192,19 +192,22 @@ fn keep_cluster(real: &SystemRoot) -> io::Result<()> {
     files::write_if_changed(&real.path(paths::KEPT_CLUSTER), &text, 0o600).map(drop)
 }
 
+/// If the path is a volume of its own (such as a disk for etcd), removes its contents and keeps the mount point.
+fn remove_path(real: &SystemRoot, path: &str) -> io::Result<()> {
+    let path = real.path(path);
+    match mounts::is_mount_point(&path) {
+        true => directory_removal::clear_directory(&path, &[]),
+        false => directory_removal::remove_tree(&path),
+    }
+}
+
 fn remove_state(real: &SystemRoot, keep_volumes: bool) -> io::Result<()> {
+    FIRST_REMOVED_PATHS.into_iter().try_for_each(|path| remove_path(real, path))?;
     if keep_volumes {
         keep_cluster(real)?;
     }
     for path in REMOVED_PATHS.into_iter().chain(paths::HOST_FOLDERS.into_iter().filter(|_| !keep_volumes)) {
-        let path = real.path(path);
-        // If the path is a volume of its own (such as a disk for etcd), remove its contents and keep the mount point.
-        let is_mounted = mounts::is_mount_point(&path);
-        if is_mounted {
-            directory_removal::clear_directory(&path, &[])?
-        } else {
-            directory_removal::remove_tree(&path)?
-        }
+        remove_path(real, path)?;
     }
     let mut kept = vec![paths::select_reset_marker(keep_volumes), paths::SEEN_RESET_IDS];
     if keep_volumes {

@@ -10,8 +10,9 @@ use common::sys::error::{Context, ErrorCause, HostError};
 use common::sys::root::SystemRoot;
 use common::sys::{clock, files, process, wait};
 use model::disk::ESP_LABEL;
+use model::disk::volumes::Signatures;
 use model::install::payload::list_boot_loader_copies;
-use model::install::{DiskContents, DiskProbe, InstallDisk, judge_probe, parse_block_devices};
+use model::install::{DiskContents, InstallDisk, judge_probe, parse_block_devices};
 use node::machine::mounts;
 use node::machine::volume_disk::read_signature_areas;
 use node::sources::late_volumes::{VolumeHint, find_volume_hint};
@@ -85,16 +86,11 @@ pub(super) fn inspect_disks(root: &SystemRoot) -> Result<Vec<InstallDisk>, HostE
 }
 
 fn probe_disk(disk: &InstallDisk) -> Result<DiskContents, HostError> {
-    let _cached = read_signature_areas(Path::new(&disk.path))?;
+    let (_cached, start) = read_signature_areas(Path::new(&disk.path))?;
     let blkid = process::capture_output("blkid", &["--probe", "--output=export", &disk.path], TOOL_TIMEOUT)?;
     let partx = process::capture_output("partx", &["--show", "--noheadings", &disk.path], TOOL_TIMEOUT)?;
-    let probe = DiskProbe {
-        exit: blkid.status.code(),
-        output: &blkid.stdout,
-        errors: &blkid.stderr,
-        partitions: &partx.stdout,
-    };
-    Ok(judge_probe(&disk.contents, probe))
+    let probe = Signatures { exit: blkid.status.code(), output: &blkid.stdout, errors: &blkid.stderr, start: &start };
+    Ok(judge_probe(&disk.contents, probe, &partx.stdout))
 }
 
 fn read_installation(root: &SystemRoot, disk: &InstallDisk) -> Result<DiskContents, HostError> {

@@ -270,6 +270,9 @@ impl<'a> Change<'a> {
         let _lock = lock_maintenance(self.root).ok();
         let record = revision::read_record(self.root)?;
         let mut watched = WatchedSettings::after_boot(self, record.pending.is_some());
+        if let Some(before) = record.pending.as_ref().and_then(|pending| pending.fallback.apply_to(&self.own).ok()) {
+            watched.require_new_disks(&before);
+        }
         let (reason, is_at_fault) = match watched.watch()? {
             TrialOutcome::Passed(reason) => return self.commit(Vec::new(), &reason),
             // No value that waits for a boot disturbs the surroundings, so the next boot tries again.

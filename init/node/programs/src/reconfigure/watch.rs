@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use base::check::CheckId;
 use common::sys::error::HostError;
+use configuration::settings::Settings;
+use model::disk::volumes::DiskPurpose;
 use model::health::{HealthCheckResult, passes};
 use model::upgrade::checks::ReleaseProcess;
 use model::upgrade::swap::list_programs;
@@ -58,6 +60,12 @@ impl<'a> WatchedSettings<'a> {
         let with_network = [CheckId::Kubelet, CheckId::NewPod].into_iter().filter(|_| expected.has_flannel);
         let baseline = programs.chain([CheckId::Api]).chain(with_network).collect();
         WatchedSettings { is_after_boot: true, is_only_about_kubelet, ..Self::new(change, baseline) }
+    }
+
+    /// A disk that the settings have not named before this boot must be in use.
+    pub(super) fn require_new_disks(&mut self, before: &Settings) {
+        let is_new = |it: &DiskPurpose| it.find_disk(before) != it.find_disk(&self.change.this_node.settings);
+        self.baseline.extend(DiskPurpose::ALL.into_iter().filter(is_new).map(DiskPurpose::check));
     }
 
     fn new(change: &'a Change<'a>, baseline: BTreeSet<CheckId>) -> Self {

@@ -29,18 +29,16 @@ pub(super) fn run_checks(
     api: Option<&ApiClient>,
 ) -> Vec<HealthCheckResult> {
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
-    let volume_disk = volume_disk::check_disk(root, this_node.settings.addon_values.disk.as_deref());
     let has_address = tcp::has_address(node.address);
     let results = [
         name_outcome(CheckId::Disk, measure_disk_space(root).ok().map(|it| upkeep::check_disk(it, is_control_plane))),
-        name_outcome(CheckId::VolumeDisk, volume_disk.map(|it| it.map_err(|error| error.to_string().into()))),
         name_outcome(CheckId::EtcdSpace, is_control_plane.then(|| check_etcd(root, this_node, status)).flatten()),
         name_outcome(CheckId::Authorities, upkeep::check_authorities(&status.certificates, status.now)),
         name_outcome(CheckId::Address, Some(upkeep::check_address(&node.name, node.address, has_address))),
         name_outcome(CheckId::Backup, api.filter(|_| is_control_plane).and_then(|api| check_backups(api, status.now))),
         name_outcome(CheckId::Registration, api.and_then(|api| check_registration(root, api, &node.name))),
     ];
-    results.into_iter().flatten().collect()
+    volume_disk::check_disks(root, this_node).into_iter().chain(results.into_iter().flatten()).collect()
 }
 
 fn name_outcome(check: CheckId, outcome: Option<Outcome>) -> Option<HealthCheckResult> {

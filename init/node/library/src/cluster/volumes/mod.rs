@@ -17,6 +17,12 @@ pub fn list_local_volumes(api: &ApiClient) -> Result<Vec<LocalVolume>, HostError
         .context("list the PersistentVolumes")
 }
 
+/// Lists the PersistentVolumes that only this node can use, whoever has made them.
+pub fn list_volumes_on_node(api: &ApiClient, node: &str) -> Result<Vec<LocalVolume>, HostError> {
+    api.collect_items(VOLUMES_PATH, |volume: PersistentVolume| LocalVolume::find_on_node(&volume, node))
+        .context("list the PersistentVolumes")
+}
+
 /// Returns the folders that a node reports. After a rollback to 0.1.0, its last report stays and is outdated.
 pub fn read_reported_folders(node: &Node) -> Option<Vec<VolumeFolder>> {
     let is_outdated = ClusterNode::from_node(node).report.is_some_and(|report| report.kubeboot.is_none());

@@ -6,8 +6,9 @@ use base::api_objects::{CLAIMS_PATH, PersistentVolumeClaim, VOLUMES_PATH};
 use common::sys::error::{Context, HostError};
 use common::sys::wait;
 use model::volumes::orphans::{Orphan, OrphanRefusal};
+use serde_json::{Value, json};
 
-use crate::api_client::ApiClient;
+use crate::api_client::{ApiClient, not_found_to_none};
 use crate::cluster::volumes::{read_inventory, read_reported_folders};
 
 /// Removing millions of files takes minutes.
@@ -32,6 +33,7 @@ pub fn adopt_folder(
     (namespace, name): (&str, &str),
 ) -> Result<(), OrphanError> {
     let orphan = Orphan::find(&read_inventory(api)?, node, folder)?;
+    orphan.check_earlier_claim(&format!("{namespace}/{name}"))?;
     let claims = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
     let path = format!("{claims}/{name}");
     let answer = match api.read_optional::<PersistentVolumeClaim>(&path).context("read the claim")? {
@@ -40,8 +42,7 @@ pub fn adopt_folder(
     };
     let claim: PersistentVolumeClaim =
         serde_json::from_value(answer.context("write the claim")?).context("read the claim")?;
-    api.post(VOLUMES_PATH, &orphan.build_adopted_volume(&claim)).context("create the PersistentVolume")?;
-    Ok(())
+    Ok(create_volume(api, &orphan, &orphan.build_adopted_volume(&claim))?)
 }
 
 /// Has the node's provisioner delete the folder with its data.
@@ -52,8 +53,18 @@ pub fn request_deletion(api: &ApiClient, node: &str, folder: &str) -> Result<(),
     if let Some(claim) = api.find_item(CLAIMS_PATH, name_user)? {
         return Err(OrphanRefusal::StillClaimed(claim).into());
     }
-    api.post(VOLUMES_PATH, &orphan.build_released_volume()).context("create the PersistentVolume")?;
-    Ok(())
+    Ok(create_volume(api, &orphan, &orphan.build_released_volume())?)
+}
+
+/// A PersistentVolume can't change its node, so an earlier one is deleted. No provisioner is left to remove its finalizer.
+/// Its claim is Lost for a moment, and Kubernetes then binds it to the new one.
+fn create_volume(api: &ApiClient, orphan: &Orphan, volume: &Value) -> Result<(), HostError> {
+    if let Some(earlier) = &orphan.replaces {
+        let (path, patch) = (format!("{VOLUMES_PATH}/{}", earlier.name), json!({"metadata": {"finalizers": null}}));
+        let deleted = api.delete(&path).and_then(|_| not_found_to_none(api.merge_patch(&path, &patch)));
+        deleted.context(format!("delete the PersistentVolume on {}", earlier.node))?;
+    }
+    api.post(VOLUMES_PATH, volume).map(drop).context("create the PersistentVolume")
 }
 
 /// Waits until the node reports its folders without this one.

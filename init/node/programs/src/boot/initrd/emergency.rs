@@ -57,7 +57,8 @@ fn report_damaged_image(failed_units: &str) -> ErrorReport {
         state: STATE.to_owned(),
         fix: vec![
             "after an upgrade, hold the space bar at power-on and choose the other image;".to_owned(),
-            "otherwise check the disk, and write the whole image again. That deletes the node's data.".to_owned(),
+            "otherwise check the disk, start the installer and answer keep, which keeps the node's data;".to_owned(),
+            "or write the whole image again, which deletes the node's data.".to_owned(),
         ],
     }
 }

@@ -7,6 +7,7 @@
 
 mod dhcp_identity;
 mod emergency;
+mod question;
 mod unlock;
 mod var;
 
@@ -26,8 +27,9 @@ pub use unlock::TPM_POLICY;
 use common::console::Console;
 use common::sys::root::SystemRoot;
 use common::sys::{files, wait};
+use model::disk::VarError;
 use node::machine::event_log::EventWriter;
-use node::machine::{machine_id, mounts};
+use node::machine::{disk, machine_id, mounts};
 
 use crate::boot::reset;
 
@@ -84,8 +86,7 @@ fn prepare_root(initrd: &SystemRoot, real: &SystemRoot, console: &mut Console) -
             Problem::new(format!("the credentials of the ESP can't be imported: {error}"), "replace them by user-data")
         );
     }
-    var::mount_var(initrd, real, |note| console.print(|colors| console_text::format_note(note, colors)))
-        .map_err(|error| error.to_report())?;
+    mount_or_repair_var(initrd, real, console).map_err(|error| error.to_report())?;
     if imported.is_ok() {
         reset::forget_removed_parameter(initrd, real);
     }
@@ -99,6 +100,33 @@ fn prepare_root(initrd: &SystemRoot, real: &SystemRoot, console: &mut Console) -
     write_machine_id(real)?;
     write_host_name(real);
     Ok(())
+}
+
+/// Nobody can change the kernel command line of a server with Secure Boot, so the console offers the repair.
+fn mount_or_repair_var(initrd: &SystemRoot, real: &SystemRoot, console: &mut Console) -> Result<(), VarError> {
+    let mut mount = |command_line: &str| {
+        let note = |note: &str| console.print(|colors| console_text::format_note(note, colors));
+        let result = var::mount_var(initrd, real, command_line, note);
+        if let Some(error) = result.as_ref().err().filter(|error| error.may_be_repaired()) {
+            report_error(initrd, &error.to_report());
+            console.print(|colors| error.to_report().render(colors));
+        }
+        result
+    };
+    let mut result = mount(&disk::read_command_line(initrd));
+    if result.as_ref().is_err_and(VarError::may_be_repaired) {
+        question::ask_on_each_console(
+            initrd,
+            |it| it.ask("To repair /var, type repair: "),
+            |line| {
+                if line.trim() == "repair" {
+                    result = mount("fsck.mode=force fsck.repair=yes");
+                }
+                !result.as_ref().is_err_and(VarError::may_be_repaired)
+            },
+        );
+    }
+    result
 }
 
 fn build_error_report(reason: String, fix: &str) -> ErrorReport {

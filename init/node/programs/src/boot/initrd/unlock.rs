@@ -1,6 +1,5 @@
 //! Opens an encrypted `/var`: by the TPM, or else by the recovery key that a person types.
 
-use std::sync::mpsc;
 use std::time::Duration;
 
 use common::console::Console;
@@ -9,7 +8,8 @@ use common::sys::root::SystemRoot;
 use common::sys::{files, process, wait};
 use model::disk::VarError;
 use model::disk::encryption::{MAPPING_NAME, normalize_recovery_key, report_locked_var};
-use zeroize::Zeroizing;
+
+use crate::boot::initrd::question::ask_on_each_console;
 
 /// The options of systemd-repart and systemd-cryptenroll for the key in the TPM. It opens for every kernel image whose
 /// measurement in PCR 11 is signed. No other PCR counts, so that an update of the firmware locks nobody out.
@@ -23,8 +23,6 @@ const KEY_FILE: &str = "/run/kubeboot-recovery-key";
 const TOOL_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the TPM may take to appear or to end its self-test.
 const TPM_TIMEOUT: Duration = Duration::from_secs(20);
-/// A serial line can produce endless noise.
-const MAX_LINES: usize = 1000;
 
 /// Returns when the device is open. Without a TPM that opens it, that needs a person.
 ///
@@ -37,24 +35,30 @@ pub(super) fn unlock_var(initrd: &SystemRoot, device: &str, mut note: impl FnMut
     let Err(error) = unlock_by_tpm(initrd, device) else { return Ok(()) };
     let reason = error.to_string();
     Console::open(initrd).print(|colors| report_locked_var(device, &reason).render(colors));
-    for key in ask_on_each_console(initrd) {
-        let written = files::write_volatile(&initrd.path(KEY_FILE), key.as_bytes(), 0o600).map_err(HostError::from);
-        let opened = written.and_then(|()| attach(device, KEY_FILE, "luks"));
-        match &opened {
-            Ok(()) => note(&enrol_tpm(device).map_or_else(
-                |error| format!("/var is open, but the next boot asks again: {error}"),
-                |()| "/var is open, and this machine's TPM opens it from now on".to_owned(),
-            )),
-            Err(error) => note(&format!("this key does not open {device}: {error}")),
-        }
-        let _ = files::remove_file(&initrd.path(KEY_FILE));
-        if opened.is_ok() {
-            // The threads that still ask end with this process, and can't do that themselves.
-            Console::open(initrd).enable_echo();
-            return Ok(());
-        }
-    }
-    Err(VarError::Locked { device: device.to_owned(), reason })
+    let is_open = ask_on_each_console(
+        initrd,
+        |it| it.ask_secret("Recovery key, which is not shown: "),
+        |line| {
+            let Some(key) = normalize_recovery_key(line) else {
+                note("a recovery key has 64 letters, in groups of 8");
+                return false;
+            };
+            let written = files::write_volatile(&initrd.path(KEY_FILE), key.as_bytes(), 0o600).map_err(HostError::from);
+            let opened = written.and_then(|()| attach(device, KEY_FILE, "luks"));
+            match &opened {
+                Ok(()) => note(&enrol_tpm(device).map_or_else(
+                    |error| format!("/var is open, but the next boot asks again: {error}"),
+                    |()| "/var is open, and this machine's TPM opens it from now on".to_owned(),
+                )),
+                Err(error) => note(&format!("this key does not open {device}: {error}")),
+            }
+            let _ = files::remove_file(&initrd.path(KEY_FILE));
+            opened.is_ok()
+        },
+    );
+    // The threads that still ask end with this process, and can't do that themselves.
+    Console::open(initrd).enable_echo();
+    if is_open { Ok(()) } else { Err(VarError::Locked { device: device.to_owned(), reason }) }
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<(), HostError> {
@@ -89,23 +93,4 @@ fn enrol_tpm(device: &str) -> Result<(), HostError> {
     // With the signature, it tries whether the TPM gives the key back.
     let signature = format!("--tpm2-signature={SIGNATURE}");
     run("systemd-cryptenroll", &[&TPM_POLICY[..], &[&key, &public_key, &signature, device]].concat())
-}
-
-/// Returns the keys that people type, until no console is left.
-fn ask_on_each_console(initrd: &SystemRoot) -> mpsc::Receiver<Zeroizing<String>> {
-    let (sender, receiver) = mpsc::channel();
-    for mut console in Console::open_each(initrd) {
-        let sender = sender.clone();
-        // A console without a thread is one less to ask on.
-        let _ = std::thread::Builder::new().spawn(move || {
-            for _ in 0..MAX_LINES {
-                let Ok(line) = console.ask_secret("Recovery key, which is not shown: ") else { return };
-                match line.and_then(|line| normalize_recovery_key(&line)) {
-                    Some(key) => _ = sender.send(key),
-                    None => console.print(|_| "A recovery key has 64 letters, in groups of 8.".to_owned()),
-                }
-            }
-        });
-    }
-    receiver
 }

@@ -1,6 +1,6 @@
 //! Finds `/var` on the disk that the machine started from, checks it and mounts it, all in the initrd.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use common::sys::root::SystemRoot;
@@ -17,42 +17,49 @@ const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between checks for the partition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Mounts `/var` in the real root, unless it is mounted already. `note` gets problems that do not stop the boot.
+/// Mounts `/var` in the real root, unless it is mounted already. `command_line` says how to check it. `note` gets
+/// problems that do not stop the boot.
 ///
 /// # Errors
 /// [`VarError`]. Nothing is mounted then.
-pub(super) fn mount_var(initrd: &SystemRoot, real: &SystemRoot, mut note: impl FnMut(&str)) -> Result<(), VarError> {
+pub(super) fn mount_var(
+    initrd: &SystemRoot,
+    real: &SystemRoot,
+    command_line: &str,
+    mut note: impl FnMut(&str),
+) -> Result<(), VarError> {
     if mounts::is_mount_point(&real.path("/var")) {
         return Ok(());
     }
-    let mut partition = find_partition(initrd, real)?;
-    let device = locate_device(initrd, &partition);
+    let mut device = initrd.path("/dev").join(find_partition(initrd, real)?.device);
     if host_disk::is_encrypted(&device) {
-        unlock::unlock_var(initrd, &device.display().to_string(), &mut note)?;
-        partition.device = format!("mapper/{MAPPING_NAME}");
-        partition.bytes = host_disk::measure_device(&locate_device(initrd, &partition)).unwrap_or_default();
+        let mapping = initrd.path("/dev/mapper").join(MAPPING_NAME);
+        // A repair finds it open.
+        if !files::exists(&mapping) {
+            unlock::unlock_var(initrd, &device.display().to_string(), &mut note)?;
+        }
+        device = mapping;
     }
-    mount_partition(initrd, real, &partition, note)
+    mount_device(real, &device, command_line, note)
 }
 
-fn mount_partition(
-    initrd: &SystemRoot,
+fn mount_device(
     real: &SystemRoot,
-    partition: &Partition,
+    device: &Path,
+    command_line: &str,
     mut note: impl FnMut(&str),
 ) -> Result<(), VarError> {
-    let (device, target) = (locate_device(initrd, partition), real.path("/var"));
+    let target = real.path("/var");
     let name = device.display().to_string();
     // This comes before the check and the mount, because both write.
-    if host_disk::read_superblock(&device).is_ok_and(|superblock| ext4::lacks_project_quotas(&superblock)) {
+    if host_disk::read_superblock(device).is_ok_and(|superblock| ext4::lacks_project_quotas(&superblock)) {
         return Err(VarError::Older(format!("{name} ({VAR_LABEL}) is an ext4 file system without project quotas")));
     }
-    let command_line = files::read_optional(&initrd.path("/proc/cmdline")).ok().flatten().unwrap_or_default();
-    let fsck_error = match host_disk::check_file_system(&device, &String::from_utf8_lossy(&command_line))? {
+    let fsck_error = match host_disk::check_file_system(device, command_line)? {
         FsckOutcome::Passed => None,
         FsckOutcome::NotChecked(reason) => Some(reason),
     };
-    mounts::mount_state(&device, &target).map_err(|error| VarError::Unmountable {
+    mounts::mount_state(device, &target).map_err(|error| VarError::Unmountable {
         device: name.clone(),
         mount_error: error.to_string(),
         fsck_error: fsck_error.clone(),
@@ -68,18 +75,10 @@ fn mount_partition(
     }
     // The file system must grow with its disk. Otherwise a machine with a full disk stays full after its disk was
     // enlarged.
-    let result = host_disk::can_grow(&device, partition.bytes).and_then(|can_grow| match can_grow {
-        true => host_disk::grow_file_system(&target),
-        false => Ok(()),
-    });
-    if let Err(reason) = result {
+    if let Err(reason) = host_disk::grow_with_device(device, &target) {
         note(&format!("{name} (/var) can't grow with its disk, and keeps its size: {reason}"));
     }
     Ok(())
-}
-
-fn locate_device(initrd: &SystemRoot, partition: &Partition) -> PathBuf {
-    initrd.path("/dev").join(&partition.device)
 }
 
 /// Finds the partition for `/var`. systemd-repart has finished, so a partition that does not appear now was not
@@ -125,19 +124,18 @@ mod real {
     fn older_file_system_is_named_as_older_and_no_byte_of_it_changes() {
         let folder = tempfile::tempdir().unwrap();
         let root = SystemRoot::at(folder.path());
-        for path in ["/dev", "/proc", "/var"] {
+        for path in ["/dev", "/var"] {
             files::create_directory(&root.path(path), 0o755).unwrap();
         }
-        files::write_volatile(&root.path("/proc/cmdline"), b"fsck.mode=force fsck.repair=yes", 0o600).unwrap();
-        let partition = Partition { device: "vda6".into(), label: VAR_LABEL.into(), start: 0, bytes: 64 << 20 };
-        let device = locate_device(&root, &partition);
+        let device = root.path("/dev/vda6");
         let (image, samples) = (device.to_str().unwrap(), format!("{OLDER_SAMPLES}/var"));
         let options: Vec<&str> = REPART_OPTIONS.split(' ').chain(["-d", &samples, image, "32M"]).collect();
         run_program("mkfs.ext4", &options);
         // As after a power cut, e2fsck has a reason to write.
         run_program("debugfs", &["-w", "-R", "feature needs_recovery", image]);
         let before = files::read_optional(&device).unwrap();
-        let mount = || mount_partition(&root, &root, &partition, |note| panic!("{note}")).unwrap_err();
+        let mount =
+            || mount_device(&root, &device, "fsck.mode=force fsck.repair=yes", |note| panic!("{note}")).unwrap_err();
 
         let text = mount().to_report().to_line();
         assert!(text.contains("written by an older kubeboot") && text.contains("without project quotas"), "{text}");

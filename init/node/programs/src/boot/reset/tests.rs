@@ -252,6 +252,9 @@ fn founder_that_keeps_its_volumes_remembers_other_control_planes_until_a_plain_r
     node::sample_cluster::create_founder(&root);
     files::write_atomic(&root.path(paths::API_ENDPOINTS), br#"{"format":1,"servers":["192.0.2.9:6443"]}"#, 0o600)
         .unwrap();
+    files::create_directory(&root.path("/var/log/journal"), 0o755).unwrap();
+    files::disk_space::with_free_bytes(0, || remove_state(&root, true)).unwrap_err();
+    assert!(!files::exists(&root.path("/var/log/journal")), "a full disk gets room before the first write");
     // The second round is a reset that continues after everything else is gone.
     for _ in 0..2 {
         remove_state(&root, true).unwrap();

@@ -4,6 +4,7 @@
 mod api_address;
 mod cluster_status;
 mod credentials;
+pub(in crate::scenarios::upgrade) mod disks;
 mod logs;
 mod new_identity;
 mod node_health;

@@ -17,8 +17,7 @@ const BLOCK_TUNNEL: &str = "nft add table inet trial; \
     nft add chain inet trial input '{ type filter hook input priority 0; }'; \
     nft add rule inet trial input udp dport 8472 drop";
 /// Lets ext4 find an error, as a failing disk would. It waits, because containerd needs `/var` to end this command.
-const BREAK_VAR: &str = "mount -o remount,errors=remount-ro /var; \
-    systemd-run --on-active=3 --timer-property=AccuracySec=1ms \
+const BREAK_VAR: &str = "systemd-run --on-active=3 --timer-property=AccuracySec=1ms \
     sh -c 'echo trial | tee /sys/fs/ext4/*/trigger_fs_error'";
 
 fn check_blocked_network(cluster: &mut UpgradeCluster) -> Result<()> {

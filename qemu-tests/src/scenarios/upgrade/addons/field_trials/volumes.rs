@@ -50,7 +50,7 @@ fn check_orphaned_folder(cluster: &mut UpgradeCluster) -> Result<()> {
     run_script(&cluster.kubectl, WORKER, &format!("test ! -e {FOLDER}/{volume}")).map(drop)
 }
 
-fn await_orphan(cluster: &UpgradeCluster, volume: &str) -> Result<VolumeRow> {
+pub(super) fn await_orphan(cluster: &UpgradeCluster, volume: &str) -> Result<VolumeRow> {
     let find_row = || -> Result<VolumeRow> {
         let text = cluster.client.run_ok(&cluster.key, &["volume", "list", "--output=json"])?;
         let list: VolumeList = serde_json::from_str(&text)?;
