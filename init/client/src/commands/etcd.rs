@@ -86,6 +86,9 @@ enum EtcdCommand {
         /// Don't ask before undoing the revocations since the snapshot
         #[arg(long, visible_alias = "yes")]
         undo_revocations: bool,
+        /// Restore finish-N although the machine no longer has the release of that time
+        #[arg(long)]
+        keep_release: bool,
     },
 }
 
@@ -109,14 +112,18 @@ pub fn run(args: &Args, target: &Target) -> Exit {
         EtcdCommand::Delete { snapshot } => {
             target.call(MaintenanceRequest::EtcdDelete { snapshot: snapshot.clone() }).and_then(print_snapshots)
         }
-        EtcdCommand::Restore { snapshot, discard_newer_data, undo_revocations } => {
-            request_restore(snapshot, *discard_newer_data, *undo_revocations, target).and_then(|answer: Value| {
-                let release = answer["release"].as_str().map(|version| format!("The machine returns to {version}.\n"));
-                let notes = answer["notes"].as_array().into_iter().flatten().filter_map(Value::as_str);
-                let notes: String = notes.map(|note| sanitize_lines(&format!("About the restore: {note}"))).collect();
-                let text = notes + &release.unwrap_or_default() + AFTER_RESTORE + &describe_rejoins(&answer);
-                print_result(args.output, &answer, &text)
-            })
+        EtcdCommand::Restore { snapshot, discard_newer_data, undo_revocations, keep_release } => {
+            request_restore(snapshot, (*discard_newer_data, *keep_release), *undo_revocations, target).and_then(
+                |answer: Value| {
+                    let release =
+                        answer["release"].as_str().map(|version| format!("The machine returns to {version}.\n"));
+                    let notes = answer["notes"].as_array().into_iter().flatten().filter_map(Value::as_str);
+                    let notes: String =
+                        notes.map(|note| sanitize_lines(&format!("About the restore: {note}"))).collect();
+                    let text = notes + &release.unwrap_or_default() + AFTER_RESTORE + &describe_rejoins(&answer);
+                    print_result(args.output, &answer, &text)
+                },
+            )
         }
     };
     output::finish_command("etcd", args.output, result.map(|()| Exit::Success))
@@ -125,7 +132,7 @@ pub fn run(args: &Args, target: &Target) -> Exit {
 /// Asks the user if the node refuses because of what the restore would undo.
 fn request_restore(
     snapshot: &str,
-    discard_newer_data: bool,
+    (discard_newer_data, keep_release): (bool, bool),
     is_confirmed: bool,
     target: &Target,
 ) -> Result<Value, CommandError> {
@@ -134,6 +141,7 @@ fn request_restore(
             snapshot: snapshot.to_owned(),
             discard_newer_data,
             undo_revocations,
+            keep_release,
         })
     };
     restore(false).or_else(|error| {

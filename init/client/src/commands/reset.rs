@@ -51,6 +51,9 @@ pub struct Args {
     /// Keep the pods' volumes, /mnt, /srv and the node's name, so that the machine can join again with its data
     #[arg(long)]
     keep_volumes: bool,
+    /// With --keep-volumes: accept that the machine starts with its OS image's minor version of Kubernetes
+    #[arg(long, requires = "keep_volumes")]
+    change_release: bool,
     /// Withdraw a reset that has not taken effect
     #[arg(long, conflicts_with_all = ["reboot", "keep_volumes"])]
     cancel: bool,
@@ -77,6 +80,9 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
     let command =
         target.node().map_or("kubeboot reset".to_owned(), |node| format!("kubeboot {context}--node {node} reset"));
     let keep_volumes = args.keep_volumes;
+    if keep_volumes && !args.change_release {
+        node.check_return()?;
+    }
     let volumes = if args.cancel { None } else { announce_volumes(&node, keep_volumes)? };
     let (host_paths, unlisted) =
         if args.cancel || keep_volumes { (Some(Vec::new()), 0) } else { announce_host_paths(&node) };

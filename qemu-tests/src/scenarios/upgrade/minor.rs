@@ -129,7 +129,7 @@ fn check_joining_machines(cluster: &mut UpgradeCluster, index: u8) -> Result<Box
 }
 
 /// `api` has the minor version of the API server's program, and the one that it behaves as.
-fn check_versions(cluster: &UpgradeCluster, api: &str, kubelet: &str) -> Result<()> {
+pub(super) fn check_versions(cluster: &UpgradeCluster, api: &str, kubelet: &str) -> Result<()> {
     let version: Value = cluster.query(&["get", "--raw", "/version"])?.parse()?;
     let found = format!("{} as {}", version["minor"], version["emulationMinor"]).replace('"', "");
     let kubelets = cluster.query(&["get", "nodes", "-o", "jsonpath={.items[*].status.nodeInfo.kubeletVersion}"])?;

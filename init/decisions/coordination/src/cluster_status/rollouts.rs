@@ -2,12 +2,14 @@
 
 use base::console_text::limit_text;
 use base::fix::{Condition, Fix};
+use model::slots::minor::MinorStep;
 
 use crate::cluster_status::{Cause, ClusterFinding, ClusterWarning};
 use crate::rollout::advice::{advise_to_resume, offer_removal};
 use crate::rollout::facts::RolloutFacts;
 use crate::rollout::order::RolloutKind;
 use crate::rollout::replacement::KeyRollout;
+use crate::rollout::report::NodeReport;
 use crate::rollout::waits::WaitReason;
 use crate::rollout::{NodeFailure, RolloutPhase};
 
@@ -32,6 +34,9 @@ pub(super) fn judge_rollouts(facts: &RolloutFacts<'_>) -> RolloutVerdict {
             None if facts.is_idle(kind) => verdict.judge_idle(facts, kind),
             None => {}
         }
+    }
+    if !state.is_running(RolloutKind::Release) {
+        verdict.judge_forgotten_upgrades(facts);
     }
     if let Some(problem) = &state.settings_problem {
         let observed = format!("the text of the cluster's settings is refused: {}", problem.reason);
@@ -120,6 +125,24 @@ impl RolloutVerdict {
             RolloutKind::Keys => advise_to_resume(),
         };
         self.warn(limit_text(&format!("{name} has passed over {}{others}: {reason}", node.name)), fix);
+    }
+
+    /// Names what the present rollout does not show. A restore forgets a minor upgrade, and a reinstallation begins one.
+    fn judge_forgotten_upgrades(&mut self, facts: &RolloutFacts<'_>) {
+        let state = &facts.object.state;
+        let is_forgotten = |report: &NodeReport| {
+            let is_halfway = report.minor_step != MinorStep::Complete || report.effective_version != report.version;
+            is_halfway && report.is_control_plane && !state.list_rollouts().any(|it| it.has_file(report.digest))
+        };
+        let mut reports = facts.nodes.iter().filter_map(|node| Some((&node.name, node.report.as_ref()?)));
+        if let Some((name, report)) = reports.find(|(_, report)| is_forgotten(report)) {
+            let observed = format!("{name} is on its way to {}, but no upgrade of the cluster goes on", report.version);
+            self.warn(observed, Fix::new("with that release, run ").run("kubeboot upgrade RELEASE --cluster"));
+        }
+        let working = Vec::from_iter(facts.nodes.iter().filter(|node| node.is_ready).cloned());
+        if let Some(line) = state.describe_nodes_behind(&working).into_iter().next() {
+            self.warn(line, Fix::new("see all such nodes: ").run("kubeboot upgrade status"));
+        }
     }
 
     fn judge_keys(&mut self, facts: &RolloutFacts<'_>, rollout: &KeyRollout) {

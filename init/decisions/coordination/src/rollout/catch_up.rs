@@ -46,17 +46,16 @@ impl Rollout {
         !due.is_empty() && due.iter().all(can_take)
     }
 
-    /// Says why a node lacks this file of the rollout, if the file is for it.
-    fn explain_lag(&self, file: &RolloutFile, node: &ClusterNode, has_source: bool) -> Option<String> {
+    /// Says why a node lacks the rollout's version.
+    fn explain_lag(&self, node: &ClusterNode, has_source: bool) -> Option<String> {
         let report = node.report.as_ref()?;
-        let is_meant = self.find_node_file(node).is_some_and(|own| own.digest == file.digest);
         let reason = match self.find_standing(node) {
             NodeStanding::PassedOver(reason) => reason,
             NodeStanding::Due(_) if !has_source => WaitReason::NoSource.describe(&[]),
             NodeStanding::Due(_) => self.find_obstacle(report).map_or("it is due".to_owned(), |it| it.to_string()),
             NodeStanding::Done | NodeStanding::AwaitsFinish => return None,
         };
-        is_meant.then(|| limit_text(&format!("{} has not reached {}: {reason}", self.version(), node.name)))
+        Some(limit_text(&format!("{} has not reached {}: {reason}", self.version(), node.name)))
     }
 }
 
@@ -143,7 +142,7 @@ impl UpgradeState {
     }
 
     /// Names the nodes that lack a file other than the one whose progress the status shows.
-    pub(super) fn describe_nodes_behind(&self, nodes: &[ClusterNode]) -> Vec<String> {
+    pub(crate) fn describe_nodes_behind(&self, nodes: &[ClusterNode]) -> Vec<String> {
         let Some(present) = &self.rollout else { return Vec::new() };
         let is_replaced = |file: &RolloutFile| {
             present.phase != RolloutPhase::RollingBack && present.list_files().any(|own| own.target() == file.target())
@@ -151,7 +150,15 @@ impl UpgradeState {
         let mut lines = Vec::new();
         for (rollout, file) in self.list_targets().into_iter().filter(|(_, file)| !is_replaced(file)) {
             let has_source = !file.list_sources(nodes).is_empty();
-            lines.extend(nodes.iter().filter_map(|node| rollout.explain_lag(file, node, has_source)).take(MAX_NAMED));
+            let meant =
+                nodes.iter().filter(|node| rollout.find_node_file(node).is_some_and(|it| it.digest == file.digest));
+            lines.extend(meant.filter_map(|node| rollout.explain_lag(node, has_source)).take(MAX_NAMED));
+        }
+        // The present rollout names the nodes for which it has no file itself.
+        let mut others = self.list_targets().into_iter().map(|(rollout, _)| rollout);
+        if let Some(latest) = others.find(|rollout| rollout.is_os_image() != present.is_os_image()) {
+            let left_out = nodes.iter().filter(|node| latest.find_node_file(node).is_none());
+            lines.extend(left_out.filter_map(|node| latest.explain_lag(node, true)).take(MAX_NAMED));
         }
         lines
     }

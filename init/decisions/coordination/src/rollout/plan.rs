@@ -11,7 +11,7 @@ use model::upgrade::UpgradeOptions;
 use model::upgrade::packages::list_lost_packages;
 use model::upgrade::plan::offer_factory_release;
 use model::upgrade::readmission::describe_ended_pods;
-use model::upgrade::rules::{Refusal, UNFINISHED_MINOR_FIX, check_debug_image, check_os_image_fits, refuse};
+use model::upgrade::rules::{Refusal, advise_on_unfinished_minor, check_debug_image, check_os_image_fits, refuse};
 use serde::{Deserialize, Serialize};
 
 use crate::rollout::files::{RolloutFile, sort_files};
@@ -313,15 +313,12 @@ fn check_state(rollout: &Rollout, object: &UpgradeObject) -> Vec<Refusal> {
 fn check_os_images(rollout: &Rollout, nodes: &[ClusterNode]) -> Option<Refusal> {
     let pairs: Vec<_> = list_reports(nodes)
         .filter_map(|(_, report)| Some((&rollout.find_file(&report.os_image.info)?.manifest, &report.os_image)))
-        .filter_map(|(manifest, running)| Some((manifest, manifest.os_image.as_ref()?, running)))
+        .filter_map(|(manifest, running)| Some((manifest.os_image.as_ref()?, running)))
         .collect();
-    if pairs.iter().all(|(_, image, running)| image.reuses_version_of(&running.info)) {
-        return pairs.first().and_then(|(_, image, running)| check_os_image_fits(image, running));
+    if pairs.iter().all(|(image, running)| image.reuses_version_of(&running.info)) {
+        return pairs.first().and_then(|(image, running)| check_os_image_fits(image, running));
     }
-    pairs
-        .iter()
-        .filter(|_| !rollout.options.force)
-        .find_map(|(manifest, _, running)| check_debug_image(manifest, running))
+    pairs.iter().filter(|_| !rollout.options.force).find_map(|(image, running)| check_debug_image(image, running))
 }
 
 /// A control plane of 0.1.0 leads a rollout as if it had only its first file. That harms no worker of a release's other
@@ -356,13 +353,19 @@ fn check_node(rollout: &Rollout, name: &str, report: &NodeReport) -> Option<Refu
     }
     let repairs_finish = is_release && rollout.phase == RolloutPhase::Upgrading && new.minor == report.version.minor;
     if report.minor_step != MinorStep::Complete && !rollout.has_file(report.digest) && !repairs_finish {
-        let reason =
-            Problem::new(format!("the upgrade of {name} to {} is not complete", report.version), UNFINISHED_MINOR_FIX);
+        let reason = Problem::new(
+            format!("the upgrade of {name} to {} is not complete", report.version),
+            advise_on_unfinished_minor(),
+        );
         Some(refuse("unfinished-minor", reason))
     } else if is_release && (new.major != old.major || new.minor.saturating_sub(old.minor) > 1) {
         skew("an API server skips no minor version", "upgrade to the next one first")
     } else if is_release && new.minor < old.minor {
-        skew("an API server can't read the data of a later minor version", "restore a snapshot from before the finish")
+        let fix = format!(
+            "use a release of {}. Only a snapshot from before the finish leads back, which loses all that was written since",
+            old.format_minor()
+        );
+        skew("an API server can't read the data of a later minor version", &fix)
     } else if is_release && new < old && !rollout.options.force {
         let fix = "use kubeboot rollback --cluster, or add --force";
         Some(refuse("downgrade", Problem::new(format!("{new} is older than {old} on {name}"), fix)))

@@ -57,8 +57,8 @@ impl Slots {
     pub fn find_emulated_version(&self, location: ReleaseLocation, version: ReleaseVersion) -> Option<ReleaseVersion> {
         match self.find_content(location) {
             Some(content) => content.minor.as_ref().filter(|it| it.step == MinorStep::Emulated).map(|it| it.previous),
-            // The factory release of a later OS image is a last resort, and must not upgrade the cluster's data.
-            None => self.lowest_allowed.filter(|it| it.minor < version.minor && self.has_os_image_upgrade()),
+            // The factory release of a later OS image, from an upgrade or the installer, must not upgrade the cluster's data.
+            None => self.lowest_allowed.filter(|it| it.minor < version.minor),
         }
     }
 

@@ -94,7 +94,7 @@ pub fn plan_upgrade(release: &VerifiedRelease, options: UpgradeOptions, facts: &
     if plan.is_up_to_date {
         return plan;
     }
-    plan.refusals = rules::check_release(release, &options, facts);
+    plan.refusals = rules::check_release(release, &plan.options, facts);
     if !is_idle {
         let fix = "wait for it (kubeboot release list), or end an upgrade with: kubeboot rollback";
         plan.refusals.push(refuse("one-at-a-time", Problem::new("an upgrade or a rollback has not ended", fix)));
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn each_rule_refuses_and_force_waives_only_eight() {
         use SlotEvent::{Request, RollBack, Start};
-        let cases: [(&str, bool, Change); 29] = [
+        let cases: [(&str, bool, Change); 30] = [
             ("architecture", false, |release, _| release.manifest = sample::move_to_arm64(sample::manifest())),
             ("expiry", false, |_, facts| facts.staging.now = facts.staging.now.plus_days(366)),
             ("os-level", false, |_, facts| facts.staging.os_level = 3),
@@ -237,6 +237,9 @@ mod tests {
             ("waiting-reset", false, |release, facts| {
                 make_os_image(release);
                 facts.has_reset_request = true;
+            }),
+            ("waiting-reset", false, |release, facts| {
+                (release.manifest.needs_reboot, facts.has_reset_request) = (true, true)
             }),
             ("os-version", false, |release, _| make_os_image(release).version = 0),
             ("os-version", false, |release, facts| {

@@ -58,23 +58,29 @@ pub(super) fn check_release(release: &VerifiedRelease, options: &UpgradeOptions,
         );
         refusals.push(refuse("kubernetes-minor", reason));
     }
-    if facts.has_reset_request && (options.reboot || manifest.os_image.is_some()) {
-        let problem = "the upgrade's reboot would carry out the reset that was requested, which may delete volumes";
-        let fix = Fix::default().run_here("kubeboot reset --cancel");
-        refusals.push(refuse("waiting-reset", Problem::new(problem, fix)));
-    }
+    refusals.extend((facts.has_reset_request && options.reboot).then(refuse_waiting_reset));
     // After the finish, another build may still repair a kubelet that failed.
     let old_kubelet = facts.active.kubelet_version.filter(|_| changes_minor || manifest.os_image.is_some());
     let emulated =
         facts.active.emulated_version.filter(|_| !facts.active.is_last_resort() || manifest.os_image.is_some());
     if let Some(previous) = emulated.or(old_kubelet) {
-        let reason = Problem::new(format!("the machine still needs {previous}"), UNFINISHED_MINOR_FIX);
+        let reason = Problem::new(format!("the machine still needs {previous}"), advise_on_unfinished_minor());
         refusals.push(refuse("unfinished-minor", reason));
     }
     refusals
 }
 
 pub const UNFINISHED_MINOR_FIX: &str = "kubeboot upgrade finish, or kubeboot rollback --cluster";
+
+pub fn advise_on_unfinished_minor() -> String {
+    format!("{UNFINISHED_MINOR_FIX}. If a restore has ended that upgrade, first repeat its command")
+}
+
+/// Refuses a reboot that would carry out a reset.
+pub fn refuse_waiting_reset() -> Refusal {
+    let problem = "the reboot would carry out the reset that was requested, which may delete volumes";
+    refuse("waiting-reset", Problem::new(problem, Fix::default().run_here("kubeboot reset --cancel")))
+}
 
 /// Checks the rules for which one control plane can speak for its whole cluster, also for another architecture.
 pub fn check_file(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
@@ -179,7 +185,7 @@ pub fn check_os_image_fits(image: &OsImageInfo, running: &RunningOsImage) -> Opt
     }
 }
 
-/// Lists the waivable rules by which the image would take something from the machine, or could not be undone.
+/// Lists the waivable rules by which the image would give the machine a login, take something from it, or could not be undone.
 pub fn check_os_image_risks(image: &OsImageInfo, running: &RunningOsImage) -> impl Iterator<Item = Refusal> {
     let offered = PlatformName::parse(&image.platform).variant;
     let variant = PlatformName::parse(&running.info.platform).variant.filter(|own| Some(*own) != offered).map(|own| {
@@ -194,13 +200,15 @@ pub fn check_os_image_risks(image: &OsImageInfo, running: &RunningOsImage) -> im
         ("boot-counting", problem.to_owned(), "use firmware of EDK II".to_owned())
     });
     let broken = [variant, packages, counting].into_iter().flatten();
-    broken.map(|(rule, problem, fix)| refuse(rule, Problem::new(problem, format!("{fix}, or add --force"))))
+    let risks =
+        broken.map(|(rule, problem, fix)| refuse(rule, Problem::new(problem, format!("{fix}, or add --force"))));
+    check_debug_image(image, running).into_iter().chain(risks)
 }
 
 /// Refuses to give a machine a login by accident.
-pub fn check_debug_image(manifest: &ReleaseManifest, running: &RunningOsImage) -> Option<Refusal> {
+pub fn check_debug_image(image: &OsImageInfo, running: &RunningOsImage) -> Option<Refusal> {
     let reason = Problem::new("the image has a login for root", "build it without --profile debug, or add --force");
-    (manifest.os_image.as_ref()?.shell && !running.info.shell).then(|| refuse("debug-image", reason))
+    (image.shell && !running.info.shell).then(|| refuse("debug-image", reason))
 }
 
 pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFacts) -> Vec<Refusal> {
@@ -222,7 +230,7 @@ pub(super) fn check_waivable_rules(release: &VerifiedRelease, facts: &UpgradeFac
     let refusals =
         broken.map(|(rule, problem, fix)| refuse(rule, Problem::new(problem, format!("{fix}, or add --force"))));
     let risks = release.manifest.os_image.iter().flat_map(|image| check_os_image_risks(image, &facts.os_image));
-    refusals.chain(check_debug_image(&release.manifest, &facts.os_image)).chain(risks).collect()
+    refusals.chain(risks).collect()
 }
 
 /// What a plan needs to know about the machine.

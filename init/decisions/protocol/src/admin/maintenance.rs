@@ -2,13 +2,14 @@
 
 use base::certificates::UnixSeconds;
 use base::exit::{CommandError, Exit};
+use base::release::ReleaseVersion;
 use base::release::target::parse_variant;
 use configuration::settings::manifests;
 use configuration::sources::returning::ResetOutlook;
 use coordination::revision::MAX_TEXT_LENGTH;
 use coordination::rollout::commands::UpgradeCommand;
 use coordination::rollout::files::MAX_FILES;
-use coordination::rollout::plan::ClusterPlan;
+use coordination::rollout::plan::{ClusterPlan, MAX_KUBELET_MINOR_SKEW};
 use model::etcd::quorum::advise_to_rejoin;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::facts::find_rfc1123_problem;
@@ -101,6 +102,9 @@ pub enum MaintenanceRequest {
         /// Whether the admin accepts that revocations and replacements of keys since the snapshot are undone.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         undo_revocations: bool,
+        /// Whether the admin accepts that `finish-N` does not lead back to the previous minor version.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        keep_release: bool,
     },
     /// Answer: [`model::etcd::quorum::EtcdReport`].
     EtcdMembers {},
@@ -219,6 +223,29 @@ pub struct ResetTarget {
     /// None if its release is too old to say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outlook: Option<ResetOutlook>,
+    /// The release that the machine behaves as, and its OS image's, which runs after a reset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub releases: Option<[ReleaseVersion; 2]>,
+}
+
+impl ResetTarget {
+    /// Refuses to keep the volumes on a machine that its cluster would not take back. One that waits to join can't upgrade.
+    pub fn check_return(&self) -> Result<(), CommandError> {
+        let Some([running, factory]) = self.releases else { return Ok(()) };
+        let skew = if self.control_plane { 0 } else { MAX_KUBELET_MINOR_SKEW };
+        let fix = match factory.minor {
+            minor if minor > running.minor => "first upgrade the cluster, or roll this machine's OS image back",
+            minor if minor + skew < running.minor => "first upgrade its OS image (kubeboot upgrade FILE)",
+            _ => return Ok(()),
+        };
+        let [running, factory] = [running, factory].map(|version| version.format_minor());
+        let reason = format!(
+            "it runs Kubernetes {running}, and would start with its OS image's {factory}. A cluster of {running} would \
+             not let it join"
+        );
+        let fix = format!("{fix}. If the cluster runs {factory}, add --change-release.");
+        Err(CommandError::new(Exit::Rejected, "The machine was not reset", reason, &fix))
+    }
 }
 
 /// Returns the error of a machine whose `part`, the release or the OS image, is too old for `--keep-volumes`.
@@ -605,6 +632,7 @@ mod tests {
             send(&AdminRequest::Maintenance(MaintenanceRequest::EtcdRestore {
                 discard_newer_data: false,
                 undo_revocations: false,
+                keep_release: false,
                 snapshot: "../x".into()
             }))
             .is_err()
@@ -632,5 +660,16 @@ mod tests {
         assert_eq!(count_uploads(build_upgrade(200, 60), 100), 4);
         assert_eq!(count_uploads(build_upgrade(1 << 32, 60), 1 << 30), 0);
         assert_eq!(count_uploads(AdminRequest::Members {}, 1), 0);
+    }
+
+    #[test]
+    fn volumes_are_kept_only_on_a_machine_that_can_return() {
+        let may_return = |control_plane, factory: &str| {
+            let releases = Some(["1.37.2-1", factory].map(|version| version.parse().unwrap()));
+            ResetTarget { control_plane, releases, ..ResetTarget::default() }.check_return().is_ok()
+        };
+        let factories = ["1.33.0-1", "1.34.0-1", "1.37.9-1", "1.38.0-1"];
+        assert_eq!(factories.map(|it| may_return(false, it)), [false, true, true, false]);
+        assert_eq!(factories.map(|it| may_return(true, it)), [false, false, true, false]);
     }
 }

@@ -62,6 +62,11 @@ impl Esp {
         entry.ok_or_else(|| HostError::unexpected(format!("the ESP has no boot entry for {version}")))
     }
 
+    /// Whether an image of another version is known to work.
+    pub fn has_other_good_entry(&self, version: TargetVersion) -> Result<bool, HostError> {
+        Ok(self.list_entries()?.iter().any(|entry| entry.version != version && entry.tries_left.is_none()))
+    }
+
     /// Removes boot entries, but never the last one that is known to work.
     pub fn remove_entries(&self, select: impl Fn(TargetVersion) -> bool) -> Result<(), HostError> {
         let (selected, kept): (Vec<_>, Vec<_>) = self.list_entries()?.into_iter().partition(|it| select(it.version));
@@ -105,6 +110,11 @@ impl Drop for Esp {
         // The next user takes a mount that is left.
         let _ = mounts::unmount(&self.mount_point, false);
     }
+}
+
+/// Whether the boot loader has counted this boot as a try of the image.
+pub fn is_boot_counted(root: &SystemRoot) -> bool {
+    files::exists(&root.path("/sys/firmware/efi/efivars/LoaderBootCountPath-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f"))
 }
 
 /// Writes the image at `source` in place of the one that does not run. Its entry has no tries yet. systemd-sysupdate

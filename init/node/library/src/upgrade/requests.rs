@@ -19,7 +19,7 @@ use model::etcd::snapshots::{SnapshotKind, parse_snapshot_number};
 use model::preflight::format_size;
 use model::slots::{ReleaseLocation, Slot, SlotEvent, SlotState, Slots, list_committed_releases};
 use model::upgrade::plan::UpgradePlan;
-use model::upgrade::rules::UpgradeFacts;
+use model::upgrade::rules::{Refusal, UpgradeFacts, refuse_waiting_reset};
 use model::upgrade::source::ReleaseSource;
 use model::upgrade::swap::list_programs;
 
@@ -193,6 +193,12 @@ impl Rollback {
         })
     }
 
+    /// A trial that has not ended reboots by itself if it must.
+    pub fn check_waiting_reset(&self, root: &SystemRoot) -> Result<(), Refusal> {
+        let resets = self.reboot && self.state == SlotState::Committed && reset_request::find_request(root).is_some();
+        if resets { Err(refuse_waiting_reset()) } else { Ok(()) }
+    }
+
     /// Takes a control plane's snapshot, unless that has happened. One from after a drain would bring the cordon back.
     pub fn take_snapshot(&mut self, root: &SystemRoot, this_node: &ThisNode) {
         if this_node.is_control_plane() && self.state == SlotState::Committed && self.snapshot.is_none() {
@@ -220,23 +226,35 @@ impl Rollback {
     }
 }
 
-/// After a snapshot was restored: if it is from before the finish of a minor upgrade, lowers the lowest allowed
-/// release. Returns the release of that time, if the machine still has it and so boots it next.
+/// Lowers the lowest allowed release in this table if the snapshot is from before the finish of a minor upgrade. Returns the
+/// release of that time, or else its version if the machine no longer has it.
+fn find_release_before_finish(
+    store: &ReleaseStore,
+    slots: &mut Slots,
+    snapshot: &str,
+) -> Option<Result<ReleaseVersion, ReleaseVersion>> {
+    let previous = slots.undo_finish(parse_snapshot_number(snapshot)?)?;
+    let usable = list_committed_releases(slots).into_iter().filter_map(|(it, _)| store.check_release(slots, it).ok());
+    Some(usable.map(|it| it.verified.manifest.version).find(|version| version.minor == previous.minor).ok_or(previous))
+}
+
+/// Returns the release from before the finish, if this snapshot is of that time and the machine no longer has the release.
+pub fn find_lost_release(root: &SystemRoot, snapshot: &str) -> Result<Option<ReleaseVersion>, HostError> {
+    let found = find_release_before_finish(&ReleaseStore::open(root)?, &mut slot_table::read_slots(root)?, snapshot);
+    Ok(found.and_then(Result::err))
+}
+
+/// After a snapshot was restored: if it is from before the finish of a minor upgrade, returns to the release of that time,
+/// and names it. Without that release the new one writes the data, so the lowest allowed release stays.
 pub fn undo_finish(root: &SystemRoot, snapshot: &str) -> Result<Option<ReleaseVersion>, HostError> {
     let (store, mut returns_to) = (ReleaseStore::open(root)?, None);
     slot_table::update_slots(root, |slots| {
-        let Some(previous) = parse_snapshot_number(snapshot).and_then(|number| slots.undo_finish(number)) else {
-            return Ok(());
-        };
-        let usable =
-            list_committed_releases(slots).into_iter().filter_map(|(it, _)| store.check_release(slots, it).ok());
-        returns_to = usable.map(|it| it.verified.manifest.version).find(|version| version.minor == previous.minor);
-        if returns_to.is_some() {
-            slots.leave_minor_version(
-                previous,
-                &format!("the snapshot {snapshot} was restored"),
-                clock::unix_seconds(),
-            );
+        let limits = (slots.lowest_allowed, slots.before_finish);
+        returns_to = find_release_before_finish(&store, slots, snapshot).and_then(Result::ok);
+        let reason = format!("the snapshot {snapshot} was restored");
+        match returns_to {
+            Some(previous) => slots.leave_minor_version(previous, &reason, clock::unix_seconds()),
+            None => (slots.lowest_allowed, slots.before_finish) = limits,
         }
         Ok(())
     })?;

@@ -28,17 +28,33 @@ pub(super) fn require_snapshot(root: &SystemRoot, name: &str) -> Result<Snapshot
     found.ok_or_else(|| refuse(format!("this machine has no snapshot {name}"), "take a name from: kubeboot etcd list"))
 }
 
+/// What the admin has accepted about a restore.
+pub(super) struct Consents {
+    pub discard_newer_data: bool,
+    pub undo_revocations: bool,
+    pub keep_release: bool,
+}
+
 pub(super) fn restore_snapshot(
     root: &SystemRoot,
     this_node: &ThisNode,
     caller: &Caller,
     name: &str,
-    (discard_newer_data, undo_revocations): (bool, bool),
+    Consents { discard_newer_data, undo_revocations, keep_release }: Consents,
     sink: &mut dyn AnswerSink,
 ) -> MaintenanceResult {
     let _lock = lock_maintenance(root)?;
     let snapshot = require_snapshot(root, name)?;
     require_settled_release(root)?;
+    if !keep_release
+        && name.starts_with("finish-")
+        && let Some(lost) = requests::find_lost_release(root, name)?
+    {
+        let reason = format!("the machine no longer has {lost}, so it would stay on {}", this_node.release.version);
+        let fix = "if the machine has taken an OS image since, first run kubeboot rollback --wait on it. To restore only \
+                   the data, add --keep-release.";
+        return Err(refuse(reason, fix));
+    }
     let (others, quorums) = run_with_keepalives(sink, || await_quorums(root, this_node))?;
     let is_alone = |quorum: &Quorum| quorum.address == this_node.node.address && quorum.members.len() == 1;
     if let Some(quorum) = quorums.iter().find(|quorum| !(discard_newer_data && is_alone(quorum))) {

@@ -22,7 +22,7 @@ use serde_json::json;
 
 use crate::admin::cluster_status::gather_cluster_status;
 use crate::admin::error::{MaintenanceError, MaintenanceResult, explain_maintenance_failure, refuse};
-use crate::admin::etcd_data::{require_snapshot, restore_snapshot, send_backup};
+use crate::admin::etcd_data::{Consents, require_snapshot, restore_snapshot, send_backup};
 use crate::admin::keepalive::run_with_keepalives;
 use crate::admin::node::{maintain_node, stop_without_var};
 use crate::admin::service::Caller;
@@ -134,8 +134,15 @@ fn dispatch_request(
             snapshots.retain(|snapshot| snapshot.name == name);
             Ok(write_json(sink, &snapshots)?)
         }
-        MaintenanceRequest::EtcdRestore { snapshot, discard_newer_data, undo_revocations } => {
-            restore_snapshot(root, &this_node, caller, snapshot, (*discard_newer_data, *undo_revocations), sink)
+        &MaintenanceRequest::EtcdRestore { ref snapshot, discard_newer_data, undo_revocations, keep_release } => {
+            restore_snapshot(
+                root,
+                &this_node,
+                caller,
+                snapshot,
+                Consents { discard_newer_data, undo_revocations, keep_release },
+                sink,
+            )
         }
         MaintenanceRequest::EtcdMembers {} => etcd_recovery::write_members(root, &this_node.node, sink),
         MaintenanceRequest::EtcdRecover {} => etcd_recovery::recover_etcd(root, &this_node, sink),

@@ -2,6 +2,7 @@
 
 use base::exit::{CommandError, Exit};
 use base::paths;
+use base::release::ReleaseVersion;
 use common::sys::error::{Context, HostError};
 use common::sys::files;
 use common::sys::root::SystemRoot;
@@ -12,7 +13,7 @@ use model::etcd::recovery::Departure;
 use node::cluster::maintenance::stop_machine;
 use node::etcd::{self, recovery};
 use node::machine::volume_folders::list_volume_folders;
-use node::release::releases::read_running_os_image;
+use node::release::releases::{load_release_keys, open_release, read_running_os_image};
 use node::state::{ThisNode, never_ready, reset_request};
 use protocol::admin::maintenance::{ResetAction, ResetTarget, build_rejoin_error, refuse_keeping_volumes};
 
@@ -28,7 +29,14 @@ pub fn describe_reset(root: &SystemRoot, name: String, control_plane: bool) -> R
         unlisted_host_paths: unlisted.filter(|count| *count > 0),
         etcd: describe_departure(root),
         outlook: Some(read_outlook(root)),
+        releases: read_releases(root),
     }
+}
+
+fn read_releases(root: &SystemRoot) -> Option<[ReleaseVersion; 2]> {
+    let running = ThisNode::load(root).ok()?.release.effective_version().ok()?;
+    let factory = open_release(&root.path(paths::FACTORY_RELEASE), &load_release_keys(root).ok()?).ok()?;
+    Some([running, factory.manifest.version])
 }
 
 /// Says what a reset would do to etcd. Returns none on a machine that has no member.

@@ -280,6 +280,9 @@ pub(super) fn request_rollback(
         return Err(refuse(&refusal, &refusal.suggest_fix().say(", or add --force.").to_string()));
     }
     rollback.reboot |= reboot;
+    if let Err(refusal) = rollback.check_waiting_reset(root) {
+        return Err(refuse(refusal, "cancel the reset, and run the command again."));
+    }
     run_with_keepalives(sink, || rollback.request(root, this_node, &caller.name))?;
     let answered = write_json(sink, &read_release_status(root)?);
     wake_supervisor(root);

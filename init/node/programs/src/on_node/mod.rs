@@ -70,7 +70,9 @@ impl ThisMachine for Host {
         if is_cancellation {
             return ResetTarget::default();
         }
-        reset::describe_reset(&SystemRoot::host(), String::new(), false)
+        let root = SystemRoot::host();
+        let is_control_plane = node::state::ThisNode::load(&root).is_ok_and(|it| it.is_control_plane());
+        reset::describe_reset(&root, String::new(), is_control_plane)
     }
 
     fn reset(&self, action: ResetAction, keep_volumes: bool) -> Result<Option<String>, CommandError> {

@@ -8,10 +8,15 @@ use common::sys::error::{Context, HostError};
 use common::sys::systemd;
 use model::slots::{Slot, SlotContent, SlotEvent, Slots};
 use model::upgrade::os_image::{BOOT_TRIES, BootEntry, OsImageTask};
+use node::release::{releases, slot_table};
 use node::state;
-use node::upgrade::os_image::Esp;
+use node::upgrade::os_image::{Esp, is_boot_counted};
+use tracing::warn;
 
 use crate::supervisor::Supervisor;
+
+const DEADLINE_TIMER: &str = "kubeboot-boot-deadline.timer";
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Supervisor {
     pub(super) fn run_os_image_task(&mut self, slots: &Slots, task: OsImageTask) -> Result<(), HostError> {
@@ -30,7 +35,7 @@ impl Supervisor {
                 }
                 None => {
                     // The trial's own timeout takes over.
-                    systemd::stop_units(&["kubeboot-boot-deadline.timer"], Duration::from_secs(60))?;
+                    systemd::stop_units(&[DEADLINE_TIMER], STOP_TIMEOUT)?;
                     return self.judge_trial(slots, Slot::Os, Vec::new());
                 }
             },
@@ -46,9 +51,36 @@ impl Supervisor {
         let esp = Esp::open(&self.root)?;
         // Without an entry, something else than the boot loader may have started this image, and would do so again.
         esp.find_entry(content.version).advise(Fix::new("restart the machine from its disk").to_line())?;
+        if !esp.has_other_good_entry(content.version)? {
+            return self.keep_only_os_image(&esp, content);
+        }
         esp.remove_entries(|version| version == content.version)?;
         drop(esp);
         self.reboot_machine()
+    }
+
+    /// The installer has written the image whose upgrade has failed, or has removed the one before it. The slot table is
+    /// older than that installation.
+    fn keep_only_os_image(&mut self, esp: &Esp, content: &SlotContent) -> Result<(), HostError> {
+        esp.bless_entry(content.version)?;
+        let problem = format!("the disk has no other OS image, so the machine stays on {}", content.version);
+        warn!("{problem}");
+        self.progress.recovery_problem = Some(problem.clone());
+        self.announce(&problem);
+        slot_table::update_slots(&self.root, |slots| {
+            slots.slots.remove(&Slot::Os);
+            Ok(())
+        })
+        .map(drop)
+    }
+
+    /// A reset during an image's trial deletes the slot table. No verdict would end the counting of boots, nor the deadline.
+    pub(super) fn adopt_image_without_trial(&self) -> Result<(), HostError> {
+        if is_boot_counted(&self.root) && !slot_table::read_slots(&self.root)?.has_os_image_upgrade() {
+            Esp::open(&self.root)?.bless_entry(releases::read_running_os_image(&self.root)?.version())?;
+            systemd::stop_units(&[DEADLINE_TIMER], STOP_TIMEOUT)?;
+        }
+        Ok(())
     }
 
     fn explain_fallback(&self, slots: &Slots, content: &SlotContent) -> Result<(SlotEvent, String), HostError> {

@@ -251,3 +251,26 @@ fn node_that_would_lose_a_package_is_passed_over_unless_the_upgrade_is_forced() 
     add_package(&mut cluster, 6);
     assert_eq!(cluster.follow(9), "");
 }
+
+#[test]
+fn forced_debug_image_reaches_no_machine_that_joins_later() {
+    let mut cluster = Cluster::with_platforms(SAME_MINOR, ["vm"; 7]);
+    let options = UpgradeOptions { force: true, ..UpgradeOptions::DEFAULT };
+    let mut inputs = RolloutInputs { options, ..build_inputs("vm") };
+    inputs.release.manifest.os_image.as_mut().unwrap().shell = true;
+    cluster.start_with(&inputs);
+    assert!(cluster.follow(9).contains("a6:vm"));
+    cluster.install_machine(6, "vm");
+    assert_eq!(cluster.follow(9), "");
+}
+
+#[test]
+fn variant_that_was_left_out_is_still_named_after_the_next_rollout() {
+    let mut cluster = Cluster::with_platforms(SAME_MINOR, ["vm", "vm", "vm", "vm", "vm", "vm", "vm-zfs"]);
+    for files in ["vm", "amd64"] {
+        cluster.start_files(files);
+        cluster.follow(9);
+    }
+    let behind = cluster.object.state.describe_nodes_behind(&cluster.nodes).concat();
+    assert!(behind.contains("os-2 has not reached a6") && behind.contains("vm-zfs"), "{behind}");
+}

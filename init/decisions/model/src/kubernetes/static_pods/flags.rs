@@ -1,5 +1,6 @@
 //! Combines kubeboot's flags of a static pod with those of the settings.
 
+use configuration::settings::Settings;
 use configuration::settings::owned::find_owner_reason;
 use configuration::settings::programs::Flags;
 
@@ -12,7 +13,7 @@ const APPENDED: [&str; 2] = ["enable-admission-plugins", "feature-gates"];
 const PREPENDED: &str = "controllers";
 
 pub(super) fn combine_flags(context: &RenderContext<'_>, program: &str, own: &[(&str, String)]) -> Flags {
-    let (api, programs) = (&context.settings.api, &context.settings.programs);
+    let programs = &context.settings.programs;
     let mut flags: Flags = own.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     if program != etcd::NAME {
         flags.extend(context.emulated_version.map(|version| ("emulated-version".to_owned(), version.format_minor())));
@@ -28,12 +29,7 @@ pub(super) fn combine_flags(context: &RenderContext<'_>, program: &str, own: &[(
         // Go listens on both families there, so probes still reach the loopback address.
         add_flag(&mut flags, "bind-address", "0.0.0.0");
     }
-    let extra = match program {
-        apiserver::NAME => &api.extra_args,
-        controller_manager::NAME => &programs.controller_manager,
-        scheduler::NAME => &programs.scheduler,
-        _ => &programs.etcd,
-    };
+    let extra = select_extra_flags(context.settings, program);
     let is_allowed = |name: &str| !name.contains('=') && find_owner_reason(program, name).is_none();
     extra.iter().filter(|(name, _)| is_allowed(name)).for_each(|(name, value)| add_flag(&mut flags, name, value));
     drop_disabled_plugins(&mut flags);
@@ -42,6 +38,25 @@ pub(super) fn combine_flags(context: &RenderContext<'_>, program: &str, own: &[(
         flags.entry("api-audiences".to_owned()).and_modify(|others| *others = format!("{issuer},{others}"));
     }
     flags
+}
+
+fn select_extra_flags<'a>(settings: &'a Settings, program: &str) -> &'a Flags {
+    match program {
+        apiserver::NAME => &settings.api.extra_args,
+        controller_manager::NAME => &settings.programs.controller_manager,
+        scheduler::NAME => &settings.programs.scheduler,
+        _ => &settings.programs.etcd,
+    }
+}
+
+/// Lists each program of Kubernetes to which the settings give feature gates, with the value of its flag.
+pub fn list_feature_gates(settings: &Settings) -> Vec<(&'static str, String)> {
+    let join_gates = |program: &'static str| {
+        let shared = settings.programs.feature_gates.iter().map(|(gate, on)| format!("{gate}={on}"));
+        let gates = shared.chain(select_extra_flags(settings, program).get("feature-gates").cloned());
+        Some((program, gates.reduce(|before, next| format!("{before},{next}"))?))
+    };
+    [apiserver::NAME, controller_manager::NAME, scheduler::NAME].into_iter().filter_map(join_gates).collect()
 }
 
 fn add_flag(flags: &mut Flags, name: &str, value: &str) {

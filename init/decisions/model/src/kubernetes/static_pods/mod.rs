@@ -17,6 +17,7 @@ mod scheduler;
 
 use base::paths;
 pub use controller_manager::NODE_MONITOR_GRACE_SECONDS;
+pub use flags::list_feature_gates;
 use serde_json::{Value, json};
 
 use crate::kubernetes::{PAUSE_IMAGE, RenderContext, RenderedFile, yaml};

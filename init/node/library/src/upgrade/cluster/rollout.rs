@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use base::api_objects::{ApiResourceList, Object, format_node_pods_path};
 use base::certificates::UnixSeconds;
 use base::console_text::limit_text;
-use base::fix::Problem;
+use base::fix::{Fix, Problem};
 use base::release::target::PlatformName;
 use common::sys::clock;
 use common::sys::error::{Context, HostError};
@@ -189,6 +189,13 @@ fn start_configured_rollout(
     let mut incoming = verified.map_err(HostError::unexpected)?;
     if key == OS_IMAGE_KEY && incoming.iter().any(|file| file.release.manifest.os_image.is_none()) {
         return Err(HostError::unexpected("expected an OS image, found a release"));
+    }
+    let running = this_node.release.effective_version().map_err(HostError::unexpected)?;
+    let mut versions = incoming.iter().filter_map(|file| file.release.manifest.target_version().as_release());
+    if let Some(older) = versions.find(|version| version.minor < running.minor) {
+        let problem = format!("it names {older}, and the cluster runs {running}");
+        let fix = Fix::command(format!("kubeboot upgrade configure release={}", running.format_minor()));
+        return Err(HostError::unexpected(Problem::new(problem, fix)));
     }
     let is_rolled_out =
         |digest| state.list_rollouts().any(|rollout| rollout.has_file(digest)) && !state.verdicts.contains_key(&digest);

@@ -5,15 +5,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::console_text::limit_text;
-use base::ports;
+use base::fix::{Fix, Problem};
+use base::{paths, ports};
 use common::release::reader::RangeReader;
 use common::sys::error::{Context, HostError};
 use common::sys::root::SystemRoot;
+use common::sys::{process, tcp};
 use coordination::rollout::holder::{choose_options, find_slot_to_leave, runs_rollout};
 use coordination::rollout::order::NodeStep;
 use coordination::rollout::report::StepProgress;
 use coordination::rollout::{Rollout, UpgradeLease};
 use model::etcd::snapshots::SnapshotKind;
+use model::kubernetes::static_pods::list_feature_gates;
 use model::slots::ReleaseLocation;
 use model::slots::minor::MinorStep;
 use model::upgrade::UpgradeOptions;
@@ -34,6 +37,8 @@ use crate::upgrade::requests::{self, OpenSource, Rollback};
 use crate::upgrade::supervisor_channel::{read_release_status, wake_supervisor};
 
 const REQUESTER: &str = "the cluster";
+/// A program that is read through dm-verity for the first time starts slowly.
+const GATES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why a step has not begun.
 #[derive(Debug)]
@@ -60,6 +65,10 @@ pub fn begin_step(root: &SystemRoot, rollout: &Rollout, lease: &UpgradeLease) ->
     let this_node = ThisNode::load(root)?;
     let lock = staging::lock_maintenance(root).map_err(StepHindrance::Waiting)?;
     etcd::hand_over_leadership(root, &this_node);
+    // Copying and verifying a release can stall a small machine for seconds.
+    if this_node.settings.api.address.is_some_and(tcp::has_address) {
+        etcd::hand_over_api_address(root, &this_node);
+    }
     let result = match lease.step {
         NodeStep::Install => install_file(root, &this_node, rollout, lease),
         NodeStep::Finish => request_minor_step(root, &this_node, rollout, lease, MinorStep::Finished),
@@ -126,6 +135,9 @@ fn request_minor_step(
     let ReleaseLocation::Slot(slot) = this_node.release.location else {
         return Err(refuse_step("the machine has left the release"));
     };
+    if this_node.release.emulated_version.is_some() {
+        check_feature_gates(root, this_node)?;
+    }
     if this_node.release.emulated_version.is_some() && rollout.snapshot_node.as_ref() == Some(&this_node.node.name) {
         snapshots::take_snapshot(root, &this_node.node, SnapshotKind::Finish)
             .context("no snapshot of etcd was taken")?;
@@ -138,11 +150,31 @@ fn request_minor_step(
     Ok(())
 }
 
+/// The new version may refuse gates that it accepts while it emulates the old one, and no rollback follows a finish. Each
+/// program validates them before it prints its version.
+fn check_feature_gates(root: &SystemRoot, this_node: &ThisNode) -> Result<(), StepHindrance> {
+    for (program, gates) in list_feature_gates(&this_node.settings) {
+        let path = root.path(paths::RELEASE_MOUNT).join("bin").join(program);
+        let arguments = [&format!("--feature-gates={gates}"), "--version"];
+        let output =
+            process::capture_output(&path.to_string_lossy(), &arguments, GATES_TIMEOUT).map_err(HostError::from)?;
+        if !output.status.success() {
+            let error = output.stderr.lines().find(|line| line.contains("feature")).unwrap_or("it gives no reason");
+            let fix = Fix::new("correct the gates with ").run("kubeboot settings apply FILE");
+            let error = error.split_once("err=").map_or(error, |(_, error)| error);
+            let problem = format!("{program} refuses its feature gates without the emulation: {error}");
+            return Err(refuse_step(Problem::new(problem, fix)));
+        }
+    }
+    Ok(())
+}
+
 fn roll_back(root: &SystemRoot, this_node: &ThisNode, rollout: &Rollout) -> Result<(), StepHindrance> {
     let status = read_release_status(root)?;
     let Some(slot) = find_slot_to_leave(rollout, &status) else { return Ok(()) };
     let mut rollback = Rollback::plan(&ReleaseStore::open(root)?, &status.table, slot)
         .ok_or_else(|| refuse_step("no other committed release may run on this machine"))?;
+    rollback.check_waiting_reset(root).map_err(refuse_step)?;
     let check_others = || match this_node.is_control_plane() && runs_rollout(rollout, &status) {
         true => etcd::check_other_control_planes(root, this_node).map_err(StepHindrance::Waiting),
         false => Ok(()),

@@ -76,8 +76,12 @@ pub fn add_recorded_control_planes(
         Err(error) if error.status() == Some(403) => Vec::new(),
         result => result.context("can't list the records of the control planes")?,
     };
-    let records = objects.iter().filter_map(|object| NodeObject::from_json(object).ok());
-    add_control_planes(&mut nodes, records.filter(|it| it.enrolled).map(|it| it.record.name).collect());
+    // A control plane whose record is damaged counts too.
+    let find_name = |object: &serde_json::Value| match NodeObject::from_json(object) {
+        Ok(node) => node.enrolled.then_some(node.record.name),
+        Err(_) => object["metadata"]["name"].as_str()?.strip_prefix("node-").map(str::to_owned),
+    };
+    add_control_planes(&mut nodes, objects.iter().filter_map(find_name).collect());
     Ok(nodes)
 }
 

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use base::exit::Exit;
 use base::fix::Problem;
+use base::release::ReleaseVersion;
 use base::release::compatibility::IncompatibleReleaseError;
 use base::timeline::{EventKind, StepOutcome};
 use base::{console_text, paths};
@@ -56,7 +57,8 @@ pub(crate) fn activate_release(root: &SystemRoot, mount: MountRelease<'_>) -> Re
     files::create_directory(&root.path(paths::RUN), 0o755).context(format!("can't make {}", paths::RUN))?;
     let boot = count_boot(root);
     let store = ReleaseStore::open(root)?;
-    let slots = load_slots(root, &store);
+    let mut slots = load_slots(root, &store);
+    forget_limit_without_data(root, &mut slots);
     let mut skipped = Vec::new();
     for (location, reason) in slots::list_boot_candidates(&slots) {
         match check_and_mount(root, &store, &slots, location, mount) {
@@ -110,12 +112,26 @@ fn check_and_mount(
     mount(&release).map(|mount_point| (release, mount_point))
 }
 
+/// A machine that belongs to no cluster may be installed again with any version.
+fn forget_limit_without_data(root: &SystemRoot, slots: &mut Slots) {
+    if slots.slots.is_empty() && !files::exists(&root.path(paths::CLUSTER_RECORD)) {
+        slots.lowest_allowed = None;
+    }
+}
+
 /// Repairs a damaged copy of the table. The factory release that the machine was installed with also raises the lowest
 /// allowed release, because its programs write the data from now on. After an error, the next boot tries again.
 fn update_table(root: &SystemRoot, release: &StoredRelease) {
     let updated = slot_table::update_slots(root, |slots| {
-        if release.location == ReleaseLocation::Factory && !slots.has_os_image_upgrade() {
-            slots.raise_lowest_allowed(release.verified.manifest.lowest_allowed);
+        forget_limit_without_data(root, slots);
+        let (location, manifest) = (release.location, &release.verified.manifest);
+        let emulates = slots.find_emulated_version(location, manifest.version).is_some();
+        if location == ReleaseLocation::Factory && !slots.has_os_image_upgrade() && !emulates {
+            slots.raise_lowest_allowed(manifest.lowest_allowed.max(ReleaseVersion {
+                patch: 0,
+                build: 0,
+                ..manifest.version
+            }));
         }
         Ok(())
     });

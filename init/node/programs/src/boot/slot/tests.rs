@@ -58,9 +58,23 @@ fn new_os_image_brings_no_other_kubernetes() {
 }
 
 #[test]
+fn installer_changes_the_minor_version_only_of_a_machine_without_a_cluster() {
+    let machine = TestMachine::create();
+    let install = |release: &[u8]| {
+        machine.write_file(paths::FACTORY_RELEASE, release);
+        [(); 2].map(|()| boot(&machine).unwrap().effective_version().unwrap().minor)
+    };
+    let (old, new) = (build_older_minor(), build_numbered_release(1));
+    assert_eq!([&old, &new, &old].map(|release| install(release)), [[36; 2], [37; 2], [36; 2]]);
+    machine.write_file(paths::CLUSTER_RECORD, b"{}");
+    assert_eq!([&new, &old].map(|release| install(release)), [[36; 2]; 2]);
+}
+
+#[test]
 fn factory_release_below_the_lowest_release_is_not_mounted() {
     let machine = TestMachine::create();
     assert_eq!([(); 2].map(|()| boot(&machine).unwrap().boot_count), [1, 2]);
+    machine.write_file(paths::CLUSTER_RECORD, b"{}");
     machine.write_file(paths::FACTORY_RELEASE, &build_older_minor());
     let error = boot(&machine).unwrap_err().to_string();
     assert!(error.contains("Fix: boot an image whose factory release is 1.37.0-0 or later"), "{error}");
@@ -160,6 +174,7 @@ fn damage_to_either_table_file_loses_no_verdict() {
 fn unreadable_table_is_kept_and_limits_the_factory_release() {
     for table in [&b"{\"format\": 1"[..], b"{\"format\": 7}"] {
         let machine = create_machine(&[]);
+        machine.write_file(paths::CLUSTER_RECORD, b"{}");
         [paths::SLOTS, paths::SLOTS_COPY].iter().for_each(|path| machine.write_file(path, table));
         assert_eq!(boot(&machine).unwrap().location, ReleaseLocation::Factory);
         assert_eq!(files::read_optional(&machine.root.path(paths::SLOTS)).unwrap().unwrap(), table);
