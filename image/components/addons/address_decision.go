@@ -30,6 +30,9 @@ type addressView struct {
 	unchanged time.Duration
 	// isConfirmed says that a majority of etcd's members has answered. A cache may be old by any time.
 	isConfirmed bool
+	// isUnproven says that nothing has shown yet that the address is this cluster's. The Lease may come from a backup,
+	// beside the cluster that still has the address.
+	isUnproven bool
 	// readTime has passed since the read began.
 	readTime time.Duration
 }
@@ -42,7 +45,7 @@ type addressDecision struct {
 	lifetime time.Duration
 	// write is the holder to write into the Lease, if any.
 	write string
-	// checksUnused says that the write is only for an address that no machine answers for.
+	// checksUnused says that all of this is only for an address that no machine answers for.
 	checksUnused bool
 }
 
@@ -53,7 +56,7 @@ func decideAddress(view addressView) addressDecision {
 	if view.holder != view.node && view.holder != offer {
 		return decideTakeover(view)
 	}
-	decision := addressDecision{holds: true}
+	decision := addressDecision{holds: true, checksUnused: view.isUnproven}
 	if view.isConfirmed {
 		decision.lifetime = max(0, (addressLifetime - view.readTime).Round(time.Second))
 	}
@@ -82,5 +85,5 @@ func decideTakeover(view addressView) addressDecision {
 		return addressDecision{}
 	}
 	// A mistyped setting must not take the address of the router or of another machine.
-	return addressDecision{write: view.node, checksUnused: isFree && offered != view.address.String()}
+	return addressDecision{write: view.node, checksUnused: (isFree || view.isUnproven) && offered != view.address.String()}
 }

@@ -63,6 +63,8 @@ type addressHolder struct {
 	// refreshes counts how often in a row the address has got a new lifetime, last at the time refreshed.
 	refreshes int
 	refreshed time.Time
+	// isProven says that this cluster has written the Lease since the start, or that no machine has answered for the address.
+	isProven bool
 	// isHandingOver says that this program was ending when the Lease last named this node.
 	isHandingOver bool
 }
@@ -147,12 +149,19 @@ func (h *addressHolder) follow(ctx context.Context, isEnding bool) (bool, error)
 	}
 	view.holder, view.unchanged = ptr.Deref(h.lease.Spec.HolderIdentity, ""), time.Since(h.seen)
 	view.readTime = time.Since(start)
+	view.isUnproven = !h.isProven
 	decision := decideAddress(view)
 	if !decision.holds && decision.write != "" {
 		limited, cancel := context.WithTimeout(ctx, renewInterval)
 		view.isReady = h.isReady(limited)
 		cancel()
 		decision = decideAddress(view)
+	}
+	if decision.holds && decision.checksUnused {
+		if err := h.device.checkUnused(link); err != nil {
+			return false, err
+		}
+		h.isProven, decision.checksUnused = true, false
 	}
 	if decision.holds {
 		h.isHandingOver = isEnding
@@ -177,6 +186,8 @@ func (h *addressHolder) read(ctx context.Context) (bool, error) {
 		return false, fmt.Errorf("cannot read the Lease %s: %w", addressLease, err)
 	}
 	if h.lease == nil || h.lease.ResourceVersion != lease.ResourceVersion {
+		holder := ptr.Deref(lease.Spec.HolderIdentity, "")
+		h.isProven = h.isProven || (h.lease != nil && holder != "")
 		h.lease, h.seen = lease, time.Now()
 		h.cancelWrite()
 	}

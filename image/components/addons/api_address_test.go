@@ -75,6 +75,8 @@ type fakeCluster struct {
 	lease      coordinationv1.Lease
 	writeDelay time.Duration
 	writeError error
+	// otherOwner is a machine outside the cluster that answers for the address.
+	otherOwner error
 	nodes      []*fakeNode
 }
 
@@ -128,9 +130,14 @@ func (n *fakeNode) Update(ctx context.Context, lease *coordinationv1.Lease, _ me
 }
 
 func (n *fakeNode) findInterface() (*net.Interface, error) { return &net.Interface{}, nil }
-func (n *fakeNode) checkUnused(*net.Interface) error       { return nil }
 func (n *fakeNode) announce(*net.Interface) error          { return nil }
 func (n *fakeNode) remove(link *net.Interface) error       { return n.add(link, 0) }
+
+func (n *fakeNode) checkUnused(*net.Interface) error {
+	n.cluster.Lock()
+	defer n.cluster.Unlock()
+	return n.cluster.otherOwner
+}
 
 func (n *fakeNode) add(_ *net.Interface, lifetime time.Duration) error {
 	return n.cluster.change(func() { n.expiry = time.Now().Add(lifetime) })
@@ -237,4 +244,22 @@ func TestHolderThatIsCutOffLosesTheAddressDespiteItsCache(t *testing.T) {
 			t.Errorf("after the partition, nobody had the address for %v, and the former holder for %v", none, first)
 		}
 	})
+}
+
+func TestCopyOfAClusterLeavesTheAddressToTheOriginal(t *testing.T) {
+	for _, holder := range []string{"a", "gone"} {
+		synctest.Test(t, func(t *testing.T) {
+			c := &fakeCluster{otherOwner: errors.New("in use")}
+			c.lease.ResourceVersion, c.lease.Spec.HolderIdentity = "1", &holder
+			c.startNode(t, "a")
+			c.startNode(t, "b")
+			if none, _, _ := c.watch(time.Minute); none != time.Minute {
+				t.Errorf("with the holder %s, the copy had the address for %v", holder, time.Minute-none)
+			}
+			c.change(func() { c.otherOwner = nil })
+			if none, _, _ := c.watch(time.Minute); none > 2*time.Second {
+				t.Errorf("with the holder %s, nobody had the free address for %v", holder, none)
+			}
+		})
+	}
 }

@@ -144,10 +144,29 @@ func findExternalInterface(ctx context.Context, manager subnet.Manager, config *
 	v4, v6 := manager.GetStoredPublicIP(ctx)
 	public.PublicIP, public.PublicIPv6 = cmp.Or(v4, public.PublicIP), cmp.Or(v6, public.PublicIPv6)
 	external, err := ipmatch.LookupExtIface(lookup, "", "", stack, public)
+	if err != nil && config.EnableIPv4 && config.EnableIPv6 {
+		klog.Warningf("Only one IP family may work between the nodes: %v", err)
+		external, err = findInterfaceByOneFamily(nodeIP, public)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("no interface for other nodes (--node-ip %q): %w", nodeIP, err)
 	}
 	return external, nil
+}
+
+// findInterfaceByOneFamily is for a machine that has lost one of its two addresses. The other family goes on working.
+func findInterfaceByOneFamily(nodeIP string, public ipmatch.PublicIPOpts) (*backend.ExternalInterface, error) {
+	own, _ := parseNodeIPs(nodeIP)
+	onlyIPv4, _ := ipmatch.GetIPFamily(true, false)
+	onlyIPv6, _ := ipmatch.GetIPFamily(false, true)
+	external, err := ipmatch.LookupExtIface(own.PublicIP, "", "", onlyIPv4, public)
+	if err != nil {
+		external, err = ipmatch.LookupExtIface(own.PublicIPv6, "", "", onlyIPv6, public)
+	}
+	if err == nil {
+		external.IfaceAddr, external.IfaceV6Addr = net.ParseIP(own.PublicIP), net.ParseIP(own.PublicIPv6)
+	}
+	return external, err
 }
 
 // parseNodeIPs sorts the addresses of --node-ip by their family.

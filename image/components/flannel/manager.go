@@ -1,10 +1,12 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
 	"os"
+	"reflect"
 	"time"
 
 	"github.com/flannel-io/flannel/pkg/lease"
@@ -15,11 +17,15 @@ import (
 	"k8s.io/apimachinery/pkg/fields"
 	"k8s.io/client-go/kubernetes"
 	"k8s.io/client-go/tools/cache"
+	"k8s.io/klog/v2"
 )
 
 // resyncPeriod is how often every Node is checked again, so that a conflicting lease is accepted once the other one
 // is gone.
 const resyncPeriod = 5 * time.Minute
+
+// publishTimeout limits how long the other nodes' changes wait for a write of this node's lease.
+const publishTimeout = 10 * time.Second
 
 // manager writes this node's lease through flannel's manager. It reads the other leases itself, because flannel does
 // not validate them.
@@ -29,6 +35,8 @@ type manager struct {
 	client kubernetes.Interface
 	node   string
 	blocks blocks // this node's
+	// published is what the backend has asked to write into this node's annotations.
+	published *lease.LeaseAttrs
 	// listed is closed when WatchLeases has reported the leases that existed at its start.
 	listed chan struct{}
 }
@@ -84,6 +92,35 @@ func (m *manager) GetStoredMacAddresses(context.Context) (string, string) {
 	return macs[ipv4], macs[ipv6]
 }
 
+// AcquireLease writes this node's annotations, unless it has them.
+func (m *manager) AcquireLease(ctx context.Context, attributes *lease.LeaseAttrs) (*lease.Lease, error) {
+	m.published = attributes
+	return m.Manager.AcquireLease(ctx, attributes)
+}
+
+// keepPublished writes this node's annotations again after a restore of etcd has brought back an earlier key or address.
+// A Node with another block needs a reboot instead.
+func (m *manager) keepPublished(ctx context.Context, node *corev1.Node) {
+	if own, err := readBlocks(node); node.Name != m.node || err != nil || own != m.blocks || m.published == nil {
+		return
+	}
+	if found, err := readClaim(node); err == nil && isSameLease(&found.lease.Attrs, m.published) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, publishTimeout)
+	defer cancel()
+	if _, err := m.Manager.AcquireLease(ctx, m.published); err != nil {
+		klog.Warningf("This node's lease was not written again: %v", err)
+	}
+}
+
+// isSameLease may be wrong about a difference, which costs one read of the Node.
+func isSameLease(found, published *lease.LeaseAttrs) bool {
+	isSameData := func(found, published json.RawMessage) bool { return published == nil || bytes.Equal(found, published) }
+	return found.PublicIP == published.PublicIP && reflect.DeepEqual(found.PublicIPv6, published.PublicIPv6) &&
+		isSameData(found.BackendData, published.BackendData) && isSameData(found.BackendV6Data, published.BackendV6Data)
+}
+
 // WatchLeases reports the valid leases of the other nodes until ctx ends.
 func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWatchResult) error {
 	defer close(receiver)
@@ -101,14 +138,18 @@ func (m *manager) WatchLeases(ctx context.Context, receiver chan []lease.LeaseWa
 		case <-ctx.Done():
 		}
 	}
+	update := func(node any) {
+		m.keepPublished(ctx, node.(*corev1.Node))
+		report(known.update(node.(*corev1.Node)))
+	}
 	_, controller := cache.NewInformerWithOptions(cache.InformerOptions{
 		ListerWatcher: cache.NewListWatchFromClient(m.client.CoreV1().RESTClient(), "nodes", "", fields.Everything()),
 		ObjectType:    &corev1.Node{},
 		ResyncPeriod:  resyncPeriod,
 		Transform:     trimNode,
 		Handler: cache.ResourceEventHandlerFuncs{
-			AddFunc:    func(node any) { report(known.update(node.(*corev1.Node))) },
-			UpdateFunc: func(_, node any) { report(known.update(node.(*corev1.Node))) },
+			AddFunc:    update,
+			UpdateFunc: func(_, node any) { update(node) },
 			DeleteFunc: func(node any) {
 				// This also works for the tombstone of a node whose deletion was missed.
 				if name, err := cache.DeletionHandlingMetaNamespaceKeyFunc(node); err == nil {

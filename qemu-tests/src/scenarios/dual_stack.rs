@@ -10,9 +10,11 @@ use super::seeded_case::check_seeded_case;
 use super::workload;
 use crate::kubectl::Kubectl;
 use crate::machine::network::{GATEWAY_ADDRESS, TestNetwork};
-use crate::machine::{MachineSpec, Volume};
+use crate::machine::{Machine, MachineSpec, Volume};
 use crate::oci::BUSYBOX_IMAGE;
-use crate::scenario::{ONE_MACHINE, Requirements, Scenario, TestEnvironment, stop_machines};
+use crate::scenario::{
+    ONE_MACHINE, Requirements, Scenario, TestEnvironment, await_ready_event, check_contains, stop_machines,
+};
 use crate::volumes::{VolumeFormat, create_user_data_volume};
 use crate::wait::{PollOutcome, await_condition};
 
@@ -70,14 +72,41 @@ fn check_dual_stack(env: &mut TestEnvironment, PodNetwork { backend, primary }: 
         worker_spec.kernel_parameters.extend(blocks.into_iter().chain([format!("kubeboot.join={ipv6}")]));
     }
     let machine = env.start_machine(founder_spec)?;
-    let mut worker = env.start_machine(worker_spec)?;
+    let mut worker = env.start_machine(worker_spec.clone())?;
     let mut founder = env.await_ready(machine)?;
     let kubectl = &founder.kubectl;
     join::await_node_ready(kubectl, WORKER, &*worker)
         .and_then(|()| check_nodes(kubectl, primary))
         .and_then(|()| check_pods_and_services(kubectl, primary))
         .inspect_err(|_| kubectl.write_diagnostics(&env.folder.join("cluster.log")))?;
+    if primary == Primary::Ipv4 {
+        worker = check_lost_ipv6(env, kubectl, worker, worker_spec)?;
+    }
     stop_machines([&mut *worker, &mut *founder.machine])
+}
+
+/// The founder takes the worker's IPv6 address, so that the worker has none after its boot, as if its router had lost
+/// the prefix. It must serve pods by IPv4, and its status must fail.
+fn check_lost_ipv6(
+    env: &mut TestEnvironment,
+    kubectl: &Kubectl,
+    mut worker: Box<dyn Machine>,
+    spec: MachineSpec,
+) -> Result<Box<dyn Machine>> {
+    let [[ipv4, _], [_, lost]] = [0, spec.network_index].map(list_machine_addresses);
+    worker.cut_power()?;
+    let card = format!("$(ip -o address show to {ipv4} | cut -d' ' -f2)");
+    workload::run_on_node(kubectl, Some(FOUNDER), &["sh", "-ec", &format!("ip address add {lost}/64 dev {card}")])?;
+    let worker = env.start_machine(spec)?;
+    await_ready_event(&*worker)?;
+    await_condition("the worker to name its lost address", || {
+        let status = workload::run_on_node(kubectl, Some(WORKER), &["sh", "-c", "kubeboot status; true"]);
+        PollOutcome::from_result(status.and_then(|text| check_contains(&text, &[&format!("no longer has {lost}")])))
+    })?;
+    let [pod, _] = get_both_families(kubectl, Primary::Ipv4, &format!("pod/web-{FOUNDER}"), ".status.podIPs[*].ip")?;
+    let request = ["wget", "-q", "-T", "20", "-O", "-", &format!("http://{pod}/")];
+    await_condition("a page by IPv4", || PollOutcome::from_result(kubectl.exec(&format!("web-{WORKER}"), &request)))?;
+    Ok(worker)
 }
 
 fn list_machine_addresses(index: u8) -> [String; 2] {

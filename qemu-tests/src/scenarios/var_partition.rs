@@ -12,7 +12,7 @@ use image_builder::cache::hash_file;
 
 use crate::disk::{self, MountedVar};
 use crate::machine::{Volume, report_channel};
-use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, READY_TIMEOUT, Scenario, TestEnvironment, await_configured};
+use crate::scenario::{ONE_MACHINE, OUTPUT_TIMEOUT, Scenario, TestEnvironment, await_configured};
 use crate::volumes;
 
 /// The scenarios of this file.
@@ -120,7 +120,7 @@ fn check_repair(env: &mut TestEnvironment, disk: &Path) -> Result<()> {
     let mut machine = env.start_machine(spec)?;
     machine.console().wait_for_text("type repair: ", OUTPUT_TIMEOUT)?;
     machine.type_line("repair")?;
-    machine.report().wait_for_text("\"configured\"", READY_TIMEOUT)?;
+    await_configured(&*machine)?;
     machine.cut_power()
 }
 

@@ -140,6 +140,22 @@ pub fn ping_registry(root: &SystemRoot, settings: &Settings, url: &str) -> Resul
     }
 }
 
+/// A name that exists nowhere (RFC 6761), with which a proxy can be asked without troubling a server.
+pub const PROXY_PROBE_HOST: &str = "kubeboot.invalid";
+
+/// Returns whether the proxy demands a login that its URL lacks. Some answer 407 for any forbidden host, but with no challenge.
+pub fn is_proxy_login_refused(root: &SystemRoot, settings: &Settings, proxy: &Url) -> bool {
+    let ask = || {
+        let client = configure_client(root, settings).ok()?.no_proxy().proxy(Proxy::all(proxy.clone()).ok()?);
+        client.timeout(Duration::from_secs(5)).build().ok()?.get(format!("http://{PROXY_PROBE_HOST}/")).send().ok()
+    };
+    let is_challenge = |answer: Response| {
+        answer.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+            && answer.headers().contains_key("proxy-authenticate")
+    };
+    !settings.egress.no_proxy.iter().any(|entry| entry == PROXY_PROBE_HOST) && ask().is_some_and(is_challenge)
+}
+
 /// Starts the configuration of a client with the machine's proxy and certificate authorities.
 pub fn configure_client(root: &SystemRoot, settings: &Settings) -> Result<ClientBuilder, HostError> {
     let tls = configure_server_trust(root, settings.registry.extra_cas.join("\n").as_bytes())?;

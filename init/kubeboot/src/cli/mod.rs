@@ -104,8 +104,7 @@ fn parse_arguments<T: Into<OsString> + Clone>(
         }
         // A variable that was set long ago must not choose the machine to erase.
         flag if path == ["reset"] && flag != Some("--node") && command_line.target.node().is_some() => {
-            let text = "KUBEBOOT_NODE is set, but reset does not use it. Name the machine with --node ADDR, or unset \
-                        the variable to reset this machine";
+            let text = "KUBEBOOT_NODE is set, but reset does not use it. Name the machine with --node ADDR";
             Err(definition.error(ErrorKind::ArgumentConflict, text))
         }
         flag if path == ["reset"] && flag != Some("--node") && is_remote => {

@@ -15,6 +15,7 @@ mod growth;
 mod keys;
 mod load;
 mod minor;
+mod minor_trials;
 mod mixed_versions;
 mod moves;
 mod new_keys;
@@ -339,6 +340,12 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         addons::field_trials::disks::check_disks,
     ),
+    define_rollouts(
+        "Field trials: addresses, a proxy and WireGuard outlast mistakes and restores",
+        3,
+        addons::field_trials::networks::check_networks,
+    ),
+    define_minor("Field trials: a minor upgrade meets restores, resets and an OS image", 2, minor_trials::check_trials),
     define_rollouts(
         "Field trials: no credential comes back unannounced, and an admin always gets through",
         2,

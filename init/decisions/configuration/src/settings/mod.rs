@@ -414,8 +414,8 @@ pub fn compute_tunnel_overhead(backend: NetworkBackend, ipv4: bool) -> u32 {
     match (backend, ipv4) {
         (NetworkBackend::Vxlan, true) => 50,
         (NetworkBackend::Vxlan, false) => 70,
-        (NetworkBackend::Wireguard, true) => 60,
-        (NetworkBackend::Wireguard, false) => 80,
+        // flanneld leaves room for IPv6 in its device, whatever the family is.
+        (NetworkBackend::Wireguard, _) => 80,
         (NetworkBackend::HostGw | NetworkBackend::None, _) => 0,
     }
 }

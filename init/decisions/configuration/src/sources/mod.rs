@@ -112,7 +112,8 @@ fn parse_toml(source: Source, bytes: &[u8]) -> Fragment {
 }
 
 fn read_toml(fragment: &mut Fragment, bytes: &[u8]) {
-    if let Some(text) = decode_text(fragment, bytes) {
+    let converted = user_data::decode_utf16(bytes);
+    if let Some(text) = decode_text(fragment, converted.as_deref().map_or(bytes, Vec::as_slice)) {
         match tree::parse_toml(text) {
             Ok(node) => schema::read_settings(fragment, &node),
             Err(error) => add_syntax_error(fragment, error, "TOML"),
@@ -123,7 +124,8 @@ fn read_toml(fragment: &mut Fragment, bytes: &[u8]) {
 /// Reads settings in TOML or YAML. TOML is tried first. If neither can be parsed, the first line decides which
 /// language's error is reported.
 fn read_toml_or_yaml(fragment: &mut Fragment, bytes: &[u8]) {
-    let Some(text) = decode_text(fragment, bytes) else { return };
+    let converted = user_data::decode_utf16(bytes);
+    let Some(text) = decode_text(fragment, converted.as_deref().map_or(bytes, Vec::as_slice)) else { return };
     let (error, language) = match (tree::parse_toml(text), tree::parse_yaml(text)) {
         (Ok(node), _) => return schema::read_settings(fragment, &node),
         // The same cloud-config may also serve as user-data.

@@ -3,10 +3,12 @@
 //! A control plane asks etcd's members and the mesh, and lists a few kinds of objects. It asks at most a few nodes for
 //! their clocks, so the cost of a verdict is that of the lists. Each node publishes its own [`node_checks`].
 
+mod addresses;
 mod fleet;
 pub mod metallb;
 pub mod node_checks;
 mod rollouts;
+mod skew;
 #[cfg(test)]
 mod tests;
 pub mod verdict;

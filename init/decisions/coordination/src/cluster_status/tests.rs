@@ -326,6 +326,18 @@ fn only_a_change_beyond_numbers_is_worth_a_report() {
 }
 
 #[test]
+fn api_address_must_answer_and_be_in_no_pool() {
+    let mut cluster = ClusterObservation { api_address: "192.0.2.9".parse().ok(), ..observe_healthy_cluster() };
+    assert_eq!(list_causes(&cluster.judge(1000)), []);
+    let pool = json!({"metadata": {"name": "mine"}, "spec": {"addresses": ["192.0.2.9/32"]}});
+    cluster.pools = vec![serde_json::from_value(pool).unwrap()];
+    cluster.api_address_problem = Some("no route".to_owned());
+    let status = cluster.judge(1000);
+    assert_eq!(list_causes(&status), [Cause::Api, Cause::AddressPool]);
+    assert_says(&status, &["api.address 192.0.2.9 does not answer", "the address of the API"]);
+}
+
+#[test]
 fn objects_of_the_cluster_are_judged_in_the_order_of_urgency() {
     let mut cluster = observe_healthy_cluster();
     let pool = json!({"metadata": {"name": "mine"}, "spec": {"addresses": ["fd00::/64", "192.0.2.4-192.0.2.9"]}});

@@ -20,9 +20,10 @@ use model::health::clock::ClockReading;
 use model::health::upkeep::check_address;
 use model::volumes::VolumeInventory;
 
-use crate::cluster_status::metallb::{self, AddressPool};
+use crate::cluster_status::metallb::AddressPool;
 use crate::cluster_status::node_checks::{FailingCheck, NodeChecks};
 use crate::cluster_status::rollouts::judge_rollouts;
+use crate::cluster_status::skew::judge_version_skew;
 use crate::cluster_status::webhook::WriteFailure;
 use crate::cluster_status::{Cause, ClusterFinding, ClusterStatus, ClusterWarning, MachineRow, NodeState};
 use crate::fencing;
@@ -40,6 +41,9 @@ pub struct ClusterObservation {
     pub mesh: Vec<MachineRow>,
     /// Why the control plane's own API server does not answer.
     pub api_problem: Option<String>,
+    /// The control plane's own `api.address`, and why no API server of the cluster answers there.
+    pub api_address: Option<IpAddr>,
+    pub api_address_problem: Option<String>,
     /// None if no API server has listed them.
     pub nodes: Option<Vec<ObservedNode>>,
     /// The machines that the cluster has admitted.
@@ -71,7 +75,7 @@ pub struct ObservedNode {
     /// What the rollouts know of it.
     member: ClusterNode,
     /// With dual stack, it has two.
-    addresses: Vec<IpAddr>,
+    pub(super) addresses: Vec<IpAddr>,
     /// Whether its kubeboot is too old to report checks.
     is_older: bool,
     is_fenced: bool,
@@ -156,6 +160,7 @@ impl ClusterObservation {
 
     pub fn judge(&self, now: UnixSeconds) -> ClusterStatus {
         let mut rows = self.list_machines();
+        let members = self.list_members();
         let mut findings = self.judge_control_planes(&rows);
         let named: BTreeSet<String> = findings.iter().filter_map(|finding| finding.node.clone()).collect();
         let recorded: BTreeSet<&str> = self.records.iter().map(|record| record.name.as_str()).collect();
@@ -174,12 +179,13 @@ impl ClusterObservation {
         self.judge_clocks(&mut findings);
         self.judge_removals(&mut findings);
         findings.extend(self.write_failures.iter().map(WriteFailure::to_finding));
+        findings.extend(judge_version_skew(&members));
         findings.extend(self.judge_addresses());
         let mismatches = self.volumes.find_mismatches(now);
         findings.extend(
             mismatches.iter().map(|it| ClusterFinding::new(Cause::Volume, it, it.suggest_fix()).on_node(it.node())),
         );
-        let rollouts = judge_rollouts(&RolloutFacts { object: &self.upgrade, nodes: &self.list_members(), now });
+        let rollouts = judge_rollouts(&RolloutFacts { object: &self.upgrade, nodes: &members, now });
         findings.extend(rollouts.findings);
         let fix = Fix::new("ask again. If it lasts, see this control plane's own checks: ").run_here("kubeboot status");
         findings.extend(self.unreadable.iter().map(|reason| ClusterFinding::new(Cause::Unknown, reason, fix.clone())));
@@ -350,24 +356,6 @@ impl ClusterObservation {
         };
         let lost = members().filter(|member| member.health != MemberHealth::Healthy);
         lost.map(judge_member).chain(self.api_problem.iter().map(judge_api)).collect()
-    }
-
-    fn judge_addresses(&self) -> Vec<ClusterFinding> {
-        let invalid =
-            self.metallb_problem.iter().map(|problem| ClusterFinding::new(Cause::Metallb, problem, metallb::FIX));
-        let mut findings: Vec<_> = invalid.collect();
-        for node in self.nodes.iter().flatten() {
-            for address in &node.addresses {
-                let Some(pool) = self.pools.iter().find(|pool| pool.contains(*address)) else { continue };
-                let (pool, name) = (&pool.metadata.name, &node.row.name);
-                let observed = format!(
-                    "the IPAddressPool {pool} contains {address}, the address of {name}. A Service may get it, and cut \
-                     that node off"
-                );
-                findings.push(ClusterFinding::new(Cause::AddressPool, observed, metallb::FIX).on_node(name));
-            }
-        }
-        findings
     }
 }
 

@@ -166,7 +166,7 @@ impl Network {
         networks
     }
 
-    fn find_address(&self, ip: IpAddr) -> Option<NodeAddress> {
+    pub(super) fn find_address(&self, ip: IpAddr) -> Option<NodeAddress> {
         let has_address = |interface: &&Interface| interface.addresses.iter().any(|address| address.ip == ip);
         let interface = self.interfaces.iter().find(has_address)?;
         Some(NodeAddress { ip, second_ip: None, interface: interface.name.clone(), mtu: interface.mtu })
@@ -215,7 +215,8 @@ impl Network {
         let addresses = self.interfaces.iter().filter(|it| it.name == primary.interface).flat_map(|it| &it.addresses);
         let usable = addresses.map(|address| address.ip).filter(|ip| ip.is_ipv4() == ipv4 && !is_local_only(*ip));
         let best = usable.min_by_key(|ip| (pinned != Some(*ip), !network_config::assigns_address(files, *ip), *ip));
-        best.ok_or_else(|| NodeAddressError::NoSecondAddress {
+        // etcd and the API server need only the primary address, so a router that has lost its prefix stops no node.
+        best.or(pinned).ok_or_else(|| NodeAddressError::NoSecondAddress {
             interface: primary.interface.clone(),
             family: name_ip_family(ipv4),
         })
@@ -404,6 +405,11 @@ mod tests {
         assert_eq!(facts.node_address(&settings), Err(missing));
         let report = crate::preflight::run_checks(&facts, &settings, Role::Init);
         assert!(report.findings(crate::preflight::Severity::Error).any(|it| it.fix.starts_with("give eth0 an IPv6")));
+
+        let pinned = PinnedIdentity { name: "a".into(), address: ip("10.0.2.15"), second_address: Some(ip("fd07::9")) };
+        let member = Facts { pinned: Some(pinned), ..facts.clone() };
+        let late = member.check_network_ready(&settings, &member.node_address(&settings).unwrap()).unwrap();
+        assert!(late.may_be_ignored(std::time::Duration::from_secs(30), Default::default()), "{late}");
 
         network.interfaces[1].addresses.extend(["fd07::9", "2001:db8::5", "fd07::7"].map(address));
         facts.network = Fact::Known(network);

@@ -13,6 +13,8 @@ use crate::facts::{Fact, Facts, Network, NetworkdLink, NodeAddress};
 
 /// How long to wait for addresses on other interfaces once there is one.
 pub const OTHER_LINKS_TIMEOUT: Duration = Duration::from_secs(10);
+/// A bridge with the spanning tree protocol forwards after 30 s. One without ports never has a carrier.
+const CARRIER_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a control plane waits for its old address once it has one that need not be the successor.
 const OLD_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long after its start a control plane waits for its old address on a card that has none. After a power cut, that
@@ -34,6 +36,8 @@ pub enum NotReady {
     /// These files of the network-config configure no interface. The network card may still appear, or have another
     /// name.
     UnappliedFiles(Vec<String>),
+    /// A bond or a bridge has its address before it passes packets. A new machine would find no cluster, and found one.
+    NoCarrier(String),
     /// Other interfaces may still get an address that is preferred.
     OtherLinks(Vec<String>),
     /// A control plane's old address may only be late. If all gave theirs up at once, etcd would lose its quorum.
@@ -47,6 +51,7 @@ impl fmt::Display for NotReady {
                 write!(f, "{interface} is not set up by {file} yet: {observed}")
             }
             NotReady::UnappliedFiles(files) => write!(f, "no network card is set up by {}", files.join(", ")),
+            NotReady::NoCarrier(name) => write!(f, "{name} has no carrier yet"),
             NotReady::OtherLinks(names) => write!(f, "{} may still get an address", names.join(", ")),
             NotReady::OldAddress { address, idle_card: None } => write!(f, "its address {address} may still come"),
             NotReady::OldAddress { address, idle_card: Some(card) } => {
@@ -63,6 +68,7 @@ impl NotReady {
         match self {
             NotReady::OldAddress { idle_card: None, .. } => address_age >= OLD_ADDRESS_TIMEOUT,
             NotReady::OldAddress { .. } => uptime >= IDLE_CARD_TIMEOUT,
+            NotReady::NoCarrier(_) => address_age >= CARRIER_TIMEOUT,
             NotReady::NotConfigured { .. } => false,
             NotReady::UnappliedFiles(_) | NotReady::OtherLinks(_) => address_age >= OTHER_LINKS_TIMEOUT,
         }
@@ -71,17 +77,23 @@ impl NotReady {
 
 impl Facts {
     /// Why `address` should not be used yet; none if it can be. A pinned address, or one from `node.ip`, always can,
-    /// but a new second address waits for the network-config.
+    /// but a second address waits if it is new or missing, and a new machine waits for its carrier.
     pub fn check_network_ready(&self, settings: &Settings, address: &NodeAddress) -> Option<NotReady> {
         let Fact::Known(network) = &self.network else { return None };
         let is_pinned = self.pinned.as_ref().is_some_and(|pinned| pinned.address == address.ip);
         let is_certain = is_pinned || settings.node.ip.is_some();
         let pinned_second = self.pinned.as_ref().and_then(|pinned| pinned.second_address);
+        if let Some(late) = address.second_ip.filter(|ip| network.find_address(*ip).is_none()) {
+            return Some(NotReady::OldAddress { address: late, idle_card: None });
+        }
+        let link = network.links.iter().find(|link| link.name == address.interface);
+        if !self.belongs_to_cluster && link.is_some_and(|link| !link.has_carrier) {
+            return Some(NotReady::NoCarrier(address.interface.clone()));
+        }
         if is_certain && address.second_ip.is_none_or(|ip| pinned_second == Some(ip)) {
             return None;
         }
         let ipv4 = settings.cluster.pod_cidr.address.is_ipv4();
-        let link = network.links.iter().find(|link| link.name == address.interface);
         if let Some(link) = link
             && let Some(file) = find_network_file(&settings.os.network, link)
             && (link.network_file != file || link.state != "configured")
@@ -213,6 +225,16 @@ mod tests {
     }
 
     const DHCP_FILE: &str = "80-kubeboot-ethernet.network";
+
+    #[test]
+    fn only_a_new_machine_waits_for_its_carrier() {
+        let mut facts = facts(vec![NetworkdLink { has_carrier: false, ..link("eth0", "configured", DHCP_FILE) }]);
+        let settings = sample::settings();
+        let check = |facts: &Facts| facts.check_network_ready(&settings, &facts.node_address(&settings).unwrap());
+        assert_eq!(check(&facts), Some(NotReady::NoCarrier("eth0".to_owned())));
+        facts.belongs_to_cluster = true;
+        assert_eq!(check(&facts), None);
+    }
 
     #[test]
     fn address_waits_until_its_network_config_is_applied() {

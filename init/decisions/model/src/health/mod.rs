@@ -89,7 +89,7 @@ pub fn evaluate_checks(expected: &ExpectedState, state: &ObservedState) -> Vec<H
         (CheckId::Etcd, is_control_plane, require(&state.etcd).cloned()),
         (CheckId::Kubelet, true, check_kubelet(expected, state)),
         (CheckId::StaticPods, is_control_plane, check_static_pods(expected, state)),
-        (CheckId::Network, true, check_pod_network(state)),
+        (CheckId::Network, true, check_pod_network(expected, state)),
         (CheckId::Flannel, expected.has_flannel, require(&state.flannel).cloned()),
         (CheckId::KubeProxy, expected.has_kube_proxy, require(&state.kube_proxy).cloned()),
         (CheckId::SystemPods, true, check_system_pods(expected, state)),
@@ -175,16 +175,19 @@ fn check_system_pods(expected: &ExpectedState, state: &ObservedState) -> Outcome
     Ok(format!("{} pods of kube-system run", pods.iter().filter(|pod| !pod.finished).count()))
 }
 
-fn check_pod_network(state: &ObservedState) -> Outcome {
+fn check_pod_network(expected: &ExpectedState, state: &ObservedState) -> Outcome {
     let node = require(&state.node)?;
-    if node.spec.pod_cidrs.is_empty() {
+    // Another network plugin may have addresses of its own.
+    if node.spec.pod_cidrs.is_empty() && expected.has_flannel {
         return Err("no pod network is assigned to the node yet".into());
     }
     if let Some(Condition { reason, message, .. }) = node.find_condition("NetworkUnavailable").filter(|it| it.is_true())
     {
         return Err(format!("NetworkUnavailable: {reason}: {message}").into());
     }
-    Ok(format!("pods get addresses of {}", node.spec.pod_cidrs.join(", ")))
+    let blocks =
+        if node.spec.pod_cidrs.is_empty() { "the network plugin".to_owned() } else { node.spec.pod_cidrs.join(", ") };
+    Ok(format!("pods get addresses of {blocks}"))
 }
 
 #[cfg(test)]

@@ -49,6 +49,8 @@ pub struct ObservedPod {
     pub is_addon: bool,
     /// Whether every container is ready.
     pub ready: bool,
+    /// When its condition Ready last changed.
+    pub readiness_changed: Option<UnixSeconds>,
     /// Whether it has succeeded or failed, or is being deleted.
     pub finished: bool,
     /// `status.phase`.
@@ -122,6 +124,12 @@ fn observe_pod(pod: &Pod, started_containers: &BTreeSet<String>) -> ObservedPod 
         is_dns: metadata.find_label("k8s-app") == Some("kube-dns"),
         is_addon,
         ready: status.conditions.iter().any(|it| it.r#type == "Ready" && it.is_true()),
+        readiness_changed: status
+            .conditions
+            .iter()
+            .find(|it| it.r#type == "Ready")
+            .and_then(|it| it.last_transition_time.parse().ok())
+            .map(Timestamp::unix),
         finished: pod.has_ended() || metadata.deletion_timestamp.is_some(),
         phase: status.phase.clone(),
         waiting_reason: containers().map(|it| &it.state.waiting.reason).find(|reason| !reason.is_empty()).cloned(),

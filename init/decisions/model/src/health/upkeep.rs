@@ -14,6 +14,8 @@ use crate::preflight::format_size;
 
 /// An authority with less time left is near its end.
 const AUTHORITY_WARNING_TIME: u64 = 365 * DAY;
+/// How long the pod of an add-on may take to become ready, in seconds.
+const MAX_UNREADY_TIME: u64 = 600;
 
 /// Fails a quarter above the reserve. The kubelet deletes unused images before that, at 15 %.
 pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
@@ -79,12 +81,14 @@ pub fn check_address(name: &str, address: IpAddr, is_assigned: bool) -> Outcome 
     }
 }
 
-/// Checks the add-ons' pods on this node. None if it has none.
-pub fn check_addons(pods: &[ObservedPod]) -> Option<Outcome> {
+/// Checks the add-ons' pods on this node. None if it has none. `uptime` is in seconds.
+pub fn check_addons(pods: &[ObservedPod], now: UnixSeconds, uptime: u64) -> Option<Outcome> {
     let pods: Vec<_> = pods.iter().filter(|pod| pod.is_addon && !pod.finished).collect();
-    // A pod that starts is no fault, and one that is not ready may only wait for the API server.
+    // A pod that starts is no fault, and one that is not ready may wait for the API server for a while.
     let has_failed = |pod: &&&ObservedPod| {
-        pod.waiting_reason.as_ref().is_some_and(|it| it.contains("BackOff") || it.contains("Err"))
+        let unready_time = pod.readiness_changed.filter(|_| !pod.ready).map_or(0, |since| now.saturating_sub(since));
+        unready_time.min(uptime) > MAX_UNREADY_TIME
+            || pod.waiting_reason.as_ref().is_some_and(|it| it.contains("BackOff") || it.contains("Err"))
     };
     let running = pods.iter().filter(|pod| pod.is_running()).count();
     Some(match pods.iter().find(has_failed) {
@@ -125,6 +129,17 @@ mod tests {
         };
         assert!(describe(1074).contains("1 GiB free of 7 GiB; once 50 MiB more are used"), "{}", describe(1074));
         assert!(describe(900).contains("900 MiB free of 7 GiB; below 1 GiB"), "{}", describe(900));
+    }
+
+    #[test]
+    fn pod_of_an_addon_fails_after_ten_minutes_without_being_ready() {
+        let condition =
+            serde_json::json!({"type": "Ready", "status": "False", "lastTransitionTime": "1970-01-01T00:00:00Z"});
+        let pod = serde_json::from_value(serde_json::json!({"status": {"conditions": [condition]}})).unwrap();
+        let mut pods = crate::health::observe_pods(&[pod], &Default::default());
+        pods[0].is_addon = true;
+        let passes = |(now, uptime)| check_addons(&pods, now, uptime).unwrap().is_ok();
+        assert_eq!([(600, 9000), (601, 9000), (9000, 60)].map(passes), [true, false, true]);
     }
 
     #[test]

@@ -87,6 +87,11 @@ pub fn find_mtu_error(facts: &Facts, settings: &Settings) -> Option<String> {
     findings.into_iter().find(|finding| finding.severity == Severity::Error).map(|finding| finding.problem)
 }
 
+/// Says which address of the machine or of its network `api.address` or the pool would take.
+pub fn find_address_conflict(facts: &Facts, settings: &Settings) -> Option<String> {
+    network::find_taken_address(&CheckContext { facts, settings, role: Role::Worker }).map(|finding| finding.problem)
+}
+
 const ALL_ROLES: &[Role] = &[Role::Init, Role::ControlPlane, Role::Worker];
 const CONTROL_PLANE_ROLES: &[Role] = &[Role::Init, Role::ControlPlane];
 

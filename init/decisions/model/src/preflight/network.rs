@@ -213,14 +213,14 @@ pub(super) fn check_network_overlap(context: &CheckContext) -> CheckOutcome {
     let mut cluster_networks: Vec<_> = pods.iter().map(|cidr| ("pods", "cluster.pod-cidr", *cidr)).collect();
     cluster_networks.extend(services.iter().map(|cidr| ("Services", "cluster.service-cidr", *cidr)));
     let fix = |setting: &str| format!("choose another {setting}");
-    // flannel's host-gw backend routes traffic for pods of other nodes through the uplink.
-    let is_flannel_route = |host: &Cidr| {
+    // flannel's host-gw backend routes traffic for pods of other nodes through the uplink. Another plugin has its own devices.
+    let is_pod_route = |host: &Cidr| {
         context.facts.belongs_to_cluster
-            && context.settings.network.backend == NetworkBackend::HostGw
+            && matches!(context.settings.network.backend, NetworkBackend::HostGw | NetworkBackend::None)
             && pods.iter().any(|pods| pods.contains(host.address) && pods.prefix < host.prefix)
     };
     if let Some(network) = context.facts.network.known() {
-        for (host, interface) in network.host_networks().into_iter().filter(|(host, _)| !is_flannel_route(host)) {
+        for (host, interface) in network.host_networks().into_iter().filter(|(host, _)| !is_pod_route(host)) {
             for (what, setting, cidr) in cluster_networks.iter().filter(|(_, _, cidr)| cidr.overlaps(&host)) {
                 let problem = format!("{what} ({cidr}) share addresses with the network {host} of {interface}");
                 findings.push(error(problem, fix(setting)));
@@ -250,7 +250,7 @@ pub(super) fn check_network_overlap(context: &CheckContext) -> CheckOutcome {
 }
 
 /// Compares `api.address` and the pool with what DHCP may have given. A joining machine can't change the cluster's.
-fn find_taken_address(context: &CheckContext) -> Option<Finding> {
+pub(super) fn find_taken_address(context: &CheckContext) -> Option<Finding> {
     let own = context.facts.node_address(context.settings).ok();
     let own = own.into_iter().flat_map(|it| [Some(it.ip), it.second_ip]).flatten().map(|ip| ("this node", ip));
     let routes = context.facts.network.known().into_iter().flat_map(|network| &network.routes);

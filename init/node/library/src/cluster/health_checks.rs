@@ -182,7 +182,8 @@ impl HealthObserver {
 
     fn is_node_ready(&self) -> bool {
         let Some(Ok(node)) = &self.observed.node else { return false };
-        node.status.node_info.boot_id == self.expected.boot_id && node.is_ready() && !node.spec.pod_cidrs.is_empty()
+        let has_block = !node.spec.pod_cidrs.is_empty() || !self.expected.has_flannel;
+        node.status.node_info.boot_id == self.expected.boot_id && node.is_ready() && has_block
     }
 
     /// Sends a DNS query, but only if the Service has a ready endpoint: an unanswered query takes its whole timeout.

@@ -39,7 +39,11 @@ pub(super) fn read_crash_message(log: &Path) -> String {
     let length = format!("--lines={SEARCHED_LINES}");
     let tail = process::run_program("tail", &[&length, &log.to_string_lossy()], TAIL_TIMEOUT).unwrap_or_default();
     let lines = tail.lines().rev().filter_map(|line| line.splitn(4, ' ').nth(3));
-    redact_line(find_crash_message(lines).as_deref().unwrap_or("it left no message"))
+    redact_line(
+        find_crash_message(lines)
+            .as_deref()
+            .unwrap_or("it left no message, so containerd or runc may not have started it"),
+    )
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use base::api_objects::{NODES_PATH, Node};
 use base::console_text::limit_text;
 use common::sys::error::HostError;
 use common::sys::root::SystemRoot;
-use common::sys::{clock, tcp};
+use common::sys::{clock, tcp, wait};
 use coordination::cluster_status::verdict::{ClusterObservation, ObservedNode};
 use coordination::cluster_status::webhook::ProbedKind;
 use coordination::cluster_status::{ClusterStatus, MachineRow, NodeState};
@@ -17,6 +17,7 @@ use model::cluster_records::objects::{KIND_LABEL, NodeObject, REMOVAL_KIND, Toke
 use model::cluster_records::owner::{self, StrayRecords};
 use model::etcd::quorum::MemberHealth;
 use model::health::clock::ClockReading;
+use model::kubernetes::API_PORT;
 use model::volumes::VolumeInventory;
 use node::api_client::config_maps::CONFIG_MAPS_PATH;
 use node::api_client::{ApiClient, ApiError};
@@ -35,6 +36,8 @@ use crate::admin::write_probes::{find_fence_failure, find_write_failure};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long either may take for a second one, once the other has shown that etcd has a quorum.
 const SECOND_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `api.address` may be silent while another control plane takes it.
+const FAILOVER_TIME: Duration = Duration::from_secs(5);
 /// Reading one object needs etcd's quorum, which `/version` does not.
 const PROBE_PATH: &str = "/api/v1/namespaces/kube-system";
 
@@ -57,7 +60,12 @@ pub fn gather_cluster_status(root: &SystemRoot, this_node: &ThisNode) -> Cluster
     }
     seen.api_problem = own.as_ref().err().map(ToString::to_string);
     if let Some(api) = own.ok().or_else(|| find_other_api(root, this_node)) {
-        observe_objects(&api, &node.name, &this_node.cluster.id, &mut seen);
+        seen.api_address = this_node.settings.api.address;
+        seen.api_address_problem = std::thread::scope(|scope| {
+            let problem = scope.spawn(|| find_api_address_problem(root, this_node));
+            observe_objects(&api, &node.name, &this_node.cluster.id, &mut seen);
+            join_thread(problem)
+        });
     }
     seen.etcd = keep_readable(&mut seen.unreadable, "etcd's members", members);
     let mesh = load_mesh_view(root).map_err(|error| HostError::unexpected(error.report.to_line()));
@@ -103,6 +111,13 @@ fn probe_api(api: Result<ApiClient, ApiError>, timeout: Duration) -> Result<ApiC
     let api = api?;
     api.get_with_timeout(PROBE_PATH, timeout)?;
     Ok(api)
+}
+
+fn find_api_address_problem(root: &SystemRoot, this_node: &ThisNode) -> Option<String> {
+    let server = SocketAddr::new(this_node.settings.api.address?, API_PORT);
+    let probe = || probe_api(this_node.api_client_at(root, server), SECOND_PROBE_TIMEOUT);
+    let answer = wait::wait_until("the API's address", FAILOVER_TIME, Duration::from_secs(1), probe);
+    answer.err().map(|timeout| limit_text(&timeout.last_seen.to_string()))
 }
 
 /// Asks the API servers of the other control planes, all at once.

@@ -67,7 +67,7 @@ pub(super) fn explain_maintenance_failure(summary: &str, error: &HostError) -> C
             "run the command again. If it fails again, see why: kubeboot --node CONTROL-PLANE status --cluster"
         }
         _ if BrokenSnapshot::is_cause_of(error) => {
-            "run the command again, or on another control plane. To see why etcd has stopped, with the same --node: \
+            "run the command again, or on another control plane. To see whether etcd works, with the same --node: \
              kubeboot status"
         }
         _ => "remove the cause, and run the command again.",

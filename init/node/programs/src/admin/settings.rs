@@ -128,10 +128,13 @@ impl Cluster<'_> {
             object.state.adopt_revision(revision.clone(), Some((self.admin, options)), usual, clock::unix_seconds());
             Ok::<_, Infallible>(self.build_view(object, nodes))
         };
-        let Ok(view) = store::update_object_with(self.api, |_| Ok(nodes.clone()), adopt).map_err(|error| {
-            let state = "The text is stored all the same, and may be rolled out without this command's options.";
-            MaintenanceError::Explained(explain_maintenance_failure("", &error).with_state(state))
-        })?;
+        let Ok(view) =
+            store::update_object_with(self.api, |object| store::complete_nodes(self.api, object, nodes.clone()), adopt)
+                .map_err(|error| {
+                    let state =
+                        "The text is stored all the same, and may be rolled out without this command's options.";
+                    MaintenanceError::Explained(explain_maintenance_failure("", &error).with_state(state))
+                })?;
         Ok(view)
     }
 

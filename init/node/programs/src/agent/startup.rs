@@ -17,6 +17,7 @@ use model::health::ObservedPod;
 use node::api_client::ApiError;
 use node::cluster::{health_checks, reconcile};
 use node::discovery::service;
+use node::enrolment::issue;
 use node::etcd::{self, MembershipReply};
 use node::machine::event_log::EventWriter;
 use node::mesh::controller::MeshController;
@@ -39,7 +40,9 @@ const BRIEF_API_ABSENCE: Duration = Duration::from_secs(25);
 impl Agent<'_> {
     /// Starts the mesh in the background. Nothing waits for it.
     pub(super) fn start_mesh(&mut self) {
-        match MeshController::new(self.root, &self.this_node) {
+        // Other nodes get their key when they join.
+        let key = if self.this_node.is_control_plane() { issue::ensure_node_key(self.root).map(drop) } else { Ok(()) };
+        match key.and_then(|()| MeshController::new(self.root, &self.this_node)) {
             Ok(mesh) => self.mesh = Some(mesh),
             Err(error) => warn!("the mesh does not run: {error}"),
         }

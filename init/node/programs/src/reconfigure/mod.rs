@@ -19,12 +19,13 @@ use base::timeline::StepOutcome;
 use common::sys::error::{Context, HostError};
 use common::sys::root::SystemRoot;
 use common::sys::{files, wait};
+use configuration::settings::addons::Selection;
 use configuration::settings::{Settings, shutdown};
 use coordination::revision::Overlay;
 use coordination::revision::effects::{hold_back_for_boot, needs_trial};
 use coordination::rollout::report::StepProgress;
 use coordination::rollout::settings::record::{ChangeKind, ChangeRequest, INTERRUPTED_TRIAL, RevisionRecord};
-use model::preflight::find_mtu_error;
+use model::preflight::{find_address_conflict, find_mtu_error};
 use model::upgrade::checks::count_pods;
 use model::upgrade::trial::TrialOutcome;
 use node::etcd;
@@ -148,7 +149,7 @@ impl<'a> Change<'a> {
     fn try_live(&self, wanted: &Settings, pending: Vec<String>) -> Result<(), HostError> {
         let running = &self.this_node.settings;
         let restarts = switch::list_restarts(self.root, &self.this_node, running, wanted)?;
-        self.check_mtu().context("nothing was changed")?;
+        self.check_network().context("nothing was changed")?;
         let _lock = self.await_turn(&restarts)?;
         if !needs_trial(running, wanted) {
             self.commit(pending, "no program has other files")?;
@@ -206,14 +207,21 @@ impl<'a> Change<'a> {
         })?)
     }
 
-    /// The boot that puts an MTU into effect sends no large packet, so its trial would pass a wrong one.
-    fn check_mtu(&self) -> Result<(), HostError> {
-        let wanted = self.request.overlay.apply_to(&self.own).map_err(HostError::unexpected)?;
-        if wanted.network.mtu == self.this_node.settings.network.mtu {
+    /// Refuses what no trial would notice. The boot that puts an MTU into effect sends no large packet, and a load balancer
+    /// takes the router's address only later.
+    fn check_network(&self) -> Result<(), HostError> {
+        let (running, wanted) = (&self.this_node.settings, self.request.overlay.apply_to(&self.own));
+        let wanted = wanted.map_err(HostError::unexpected)?;
+        let has_new_mtu = wanted.network.mtu != running.network.mtu;
+        if !has_new_mtu && Selection::from_settings(&wanted) == Selection::from_settings(running) {
             return Ok(());
         }
         let facts = gather_facts_with(self.root, LatencyProbe::NewNodesOnly);
-        find_mtu_error(&facts, &wanted).map_or(Ok(()), |problem| Err(HostError::unexpected(problem)))
+        // A name server may have become a Service of the pool.
+        let conflict =
+            find_address_conflict(&facts, &wanted).filter(|_| find_address_conflict(&facts, running).is_none());
+        let problem = find_mtu_error(&facts, &wanted).filter(|_| has_new_mtu).or(conflict);
+        problem.map_or(Ok(()), |problem| Err(HostError::unexpected(problem)))
     }
 
     /// Refuses what would do harm before a trial could see it.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::api_objects::{CONTROL_PLANE_LABEL, NODES_PATH, Node, Object};
 use base::check::CheckId;
 use base::fix::Problem;
+use common::sys::clock;
 use common::sys::error::HostError;
 use common::sys::root::SystemRoot;
 use configuration::settings::NetworkBackend;
@@ -50,7 +51,7 @@ pub(super) fn add_checks(root: &SystemRoot, this_node: &ThisNode, status: &mut S
     let api = observer.as_ref().filter(|observer| observer.is_api_ready()).map(HealthObserver::api);
     status.upkeep = upkeep::run_checks(root, this_node, status, api);
     let pods = observer.as_ref().and_then(|observer| observer.observed().pods.as_ref()?.as_ref().ok());
-    let addons = pods.and_then(|pods| health::upkeep::check_addons(pods));
+    let addons = pods.and_then(|pods| health::upkeep::check_addons(pods, status.now, clock::monotonic().as_secs()));
     status.upkeep.extend(addons.map(|result| HealthCheckResult::from_outcome(CheckId::Addons, result)));
     let own_node = observer.as_ref().and_then(|observer| observer.observed().node.as_ref()?.as_ref().ok());
     let disk_fails = status.upkeep.iter().any(|result| result.check == CheckId::Disk && !result.pass);

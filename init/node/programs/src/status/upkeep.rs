@@ -29,12 +29,15 @@ pub(super) fn run_checks(
     api: Option<&ApiClient>,
 ) -> Vec<HealthCheckResult> {
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
-    let has_address = tcp::has_address(node.address);
+    let lost = node.addresses().into_iter().find(|address| !tcp::has_address(*address));
     let results = [
         name_outcome(CheckId::Disk, measure_disk_space(root).ok().map(|it| upkeep::check_disk(it, is_control_plane))),
         name_outcome(CheckId::EtcdSpace, is_control_plane.then(|| check_etcd(root, this_node, status)).flatten()),
         name_outcome(CheckId::Authorities, upkeep::check_authorities(&status.certificates, status.now)),
-        name_outcome(CheckId::Address, Some(upkeep::check_address(&node.name, node.address, has_address))),
+        name_outcome(
+            CheckId::Address,
+            Some(upkeep::check_address(&node.name, lost.unwrap_or(node.address), lost.is_none())),
+        ),
         name_outcome(CheckId::Backup, api.filter(|_| is_control_plane).and_then(|api| check_backups(api, status.now))),
         name_outcome(CheckId::Registration, api.and_then(|api| check_registration(root, api, &node.name))),
     ];

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::api_objects::{Pod, api_types};
 use base::paths;
-use common::release::web_client::ping_registry;
+use common::release::web_client::{PROXY_PROBE_HOST, is_proxy_login_refused, ping_registry};
 use common::sys::error::HostError;
 use common::sys::root::SystemRoot;
 use common::sys::tcp::check_port;
@@ -41,7 +41,7 @@ pub fn check_servers(root: &SystemRoot, settings: &Settings) -> Vec<HealthCheckR
     let ping = |url: &str| ping_registry(root, settings, url);
     let name = |kind: &str, url: &str| format!("{kind} {}", mask_url_credentials(url));
     let proxies = [&settings.egress.http_proxy, &settings.egress.https_proxy].into_iter().flatten();
-    let proxies = proxies.map(|url| build_result(name("proxy", url), check_proxy(url)));
+    let proxies = proxies.map(|url| build_result(name("proxy", url), check_proxy(root, settings, url)));
     let mirrors = settings.registry.mirrors.values().flatten().map(|url| build_result(name("mirror", url), ping(url)));
     let registries = settings.registry.credentials.keys().filter_map(|key| Some((key, find_login_url(key)?)));
     // A registry itself may be out of reach for good, behind its mirror.
@@ -49,8 +49,12 @@ pub fn check_servers(root: &SystemRoot, settings: &Settings) -> Vec<HealthCheckR
     proxies.chain(mirrors).chain(logins).collect()
 }
 
-fn check_proxy(url: &str) -> Result<Outcome, HostError> {
+fn check_proxy(root: &SystemRoot, settings: &Settings, url: &str) -> Result<Outcome, HostError> {
     let url = reqwest::Url::parse(url).map_err(HostError::unexpected)?;
+    if is_proxy_login_refused(root, settings, &url) {
+        let problem = format!("it demands a login. If your registries need none, add {PROXY_PROBE_HOST} to no-proxy");
+        return Ok(Err(problem.into()));
+    }
     let server = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
     let results: Vec<_> = server.to_socket_addrs()?.take(4).map(check_port).collect();
     let best = results.into_iter().min_by_key(Result::is_err);

@@ -68,7 +68,7 @@ pub(super) fn await_finding(cluster: &UpgradeCluster, cause: Cause, texts: &[&st
 }
 
 /// A verdict that is incomplete proves nothing.
-fn await_end_of(cluster: &UpgradeCluster, causes: &[Cause]) -> Result<()> {
+pub(super) fn await_end_of(cluster: &UpgradeCluster, causes: &[Cause]) -> Result<()> {
     let unwanted = [causes, &[Cause::Api, Cause::Quorum, Cause::Unknown]].concat();
     let have_ended = |status: &ClusterStatus| !unwanted.iter().any(|cause| has_cause(status, *cause));
     await_status(cluster, 0, &format!("the end of {causes:?}"), have_ended)

@@ -6,6 +6,7 @@ mod cluster_status;
 mod credentials;
 pub(in crate::scenarios::upgrade) mod disks;
 mod logs;
+pub(in crate::scenarios::upgrade) mod networks;
 mod new_identity;
 mod node_health;
 pub(in crate::scenarios::upgrade) mod quorum;
