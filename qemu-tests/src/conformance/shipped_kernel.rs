@@ -37,7 +37,7 @@ fn check_sample(env: &mut TestEnvironment) -> Result<()> {
     let mut spec = MachineSpec { hardware: Some(Hardware::VIRTIO), ..env.build_init_spec(&env.create_disk()?) };
     spec.kernel_parameters.push(format!("kubeboot.registry.mirrors={mirror}"));
     // The emulated clock is slower than that of the tests, which allow four minutes for the kubelet's period of one.
-    spec.kernel_parameters.push(r#"kubeboot.kubelet.config="{syncFrequency: 15s}""#.to_owned());
+    spec.kernel_parameters.push("kubeboot.kubelet.config.syncFrequency=15s".to_owned());
     spec.volumes.push(env.create_image_volume()?);
     let machine = env.start_machine(spec)?;
     let founder = env.await_ready(machine)?;
