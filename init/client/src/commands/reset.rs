@@ -145,6 +145,7 @@ fn announce_volumes(node: &ResetTarget, keep_volumes: bool) -> Result<Option<Vec
         return Err(refuse_keeping_volumes(if can_keep.is_some() { "OS image" } else { "release" }));
     }
     eprint!("{}", describe_reset_volumes(volumes.as_deref(), keep_volumes));
+    eprintln!("All that pods have stored in /opt is DELETED, such as the default folder of local-path-provisioner.");
     Ok(volumes)
 }
 

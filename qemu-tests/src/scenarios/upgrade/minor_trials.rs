@@ -1,12 +1,12 @@
 //! A minor upgrade beside feature gates, restores, resets and an OS image. Each case needs the one before it.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use base::token::NodeRole;
 use model::slots::{Slot, SlotState};
 
 use crate::disk::run_on_esp;
 use crate::machine::StartMethod;
-use crate::scenario::{READY_TIMEOUT, STOP_TIMEOUT, TestEnvironment, check_contains};
+use crate::scenario::{STOP_TIMEOUT, TestEnvironment, check_contains};
 use crate::scenarios::upgrade::addons::run_cases;
 use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, REFUSED, UpgradeCluster, await_healthy};
 use crate::scenarios::upgrade::day_two::await_output;
@@ -34,7 +34,7 @@ pub(super) fn check_trials(env: &mut TestEnvironment) -> Result<()> {
             ("a restore names the OS image that hides the old release", &|it| check_restore_after_image(it, &image)),
             ("a worker that is newer than the API server fails the status", &check_skew),
             ("the only OS image of a disk is not left", &|it| check_only_image(it, &image)),
-            ("an image whose trial a reset has ended is kept", &|it| check_reset_on_trial(it, &image)),
+            ("an image whose trial a reset has ended is left", &|it| check_reset_on_trial(it, &image)),
         ],
     )
 }
@@ -94,6 +94,7 @@ fn check_restore_after_image(cluster: &mut UpgradeCluster, image: &str) -> Resul
     restore(cluster, "finish-", REFUSED, &["no longer has 1.36.", "kubeboot rollback --wait"])?;
     cluster.run_on_founder(&["reset", "--yes"], 0, &[])?;
     cluster.run_on_founder(&["rollback"], REFUSED, &["waiting-reset"])?;
+    restore(cluster, "upgrade-", REFUSED, &["waiting-reset"])?;
     cluster.run_on_founder(&["reset", "--cancel"], 0, &[])?;
     cluster.run_on_founder(&["rollback", "--wait"], 0, &[])?;
     restore(cluster, "finish-", 0, &["returns to 1.36."])
@@ -119,13 +120,10 @@ fn check_only_image(cluster: &mut UpgradeCluster, image: &str) -> Result<()> {
 fn check_reset_on_trial(cluster: &mut UpgradeCluster, image: &str) -> Result<()> {
     cluster.run(&["upgrade", image, "--hold=600", "--timeout=900"], 0, &[])?;
     cluster.await_status("the image's trial", |status| status.table.state(Slot::Os) == Some(SlotState::Trial))?;
+    cluster.run(&["reset", "--keep-volumes", "--change-release", "--yes"], REFUSED, &["kubeboot rollback --wait"])?;
     cluster.run_on_founder(&["node", "remove", "node-1", "--yes", "--without-drain"], 0, &[])?;
     cluster.reset_removed_worker(&[])?;
     cluster.restart_if_stopped()?;
-    // The image's release is too new for this cluster.
-    cluster.machine.report().wait_for_text("Unable to join", READY_TIMEOUT)?;
-    cluster.machine.cut_power()?;
-    let entries = run_on_esp(&cluster.spec.disk, "mdir", &["-b", "::EFI/Linux"])?;
-    ensure!(entries.contains("kubeboot_2.efi"), "the boot loader still counts the tries: {entries}");
-    Ok(())
+    cluster.await_reboot()?;
+    cluster.await_status("the old image", |status| status.os_image.info.version == 1).map(drop)
 }

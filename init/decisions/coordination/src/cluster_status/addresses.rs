@@ -4,7 +4,6 @@ use base::fix::Fix;
 
 use crate::cluster_status::verdict::ClusterObservation;
 use crate::cluster_status::{Cause, ClusterFinding, metallb};
-use crate::rollout::order::RolloutKind;
 
 impl ClusterObservation {
     pub(super) fn judge_addresses(&self) -> Vec<ClusterFinding> {
@@ -27,15 +26,13 @@ impl ClusterObservation {
         invalid.chain(taken).chain(self.judge_api_address()).collect()
     }
 
-    /// A new address is held only once every node has had its trial.
     fn judge_api_address(&self) -> Option<ClusterFinding> {
         let (address, problem) = (self.api_address?, self.api_address_problem.as_ref()?);
         let fix = Fix::new(
-            "if it lasts, see why with the context of a control plane: kubectl -n kube-system logs \
-             daemonset/api-address. To choose another: ",
+            "a new address works once every node has the change. Otherwise see why, with the context of a control plane: \
+             kubectl -n kube-system logs daemonset/api-address. To choose another: ",
         )
         .run("kubeboot addon enable api-address ADDRESS");
-        let finding = ClusterFinding::new(Cause::Api, format!("api.address {address} does not answer: {problem}"), fix);
-        (!self.upgrade.state.is_running(RolloutKind::Settings)).then_some(finding)
+        Some(ClusterFinding::new(Cause::Api, format!("api.address {address} does not answer: {problem}"), fix))
     }
 }

@@ -34,6 +34,7 @@ pub fn format_follow_up(name: &str, steps: &[RemovalStep], volumes: Option<&[Loc
         false => format!(
             "\n{name} is removed. {stranded}\
              To let the machine join again with this name and this data: kubeboot --node ADDRESS reset --keep-volumes --reboot\n\
+             That deletes /opt, so first copy a volume that another provisioner keeps there to /mnt.\n\
              To give a volume's data up, so that its pod starts empty elsewhere: delete its claim and its pod with kubectl.\n"
         ),
     };

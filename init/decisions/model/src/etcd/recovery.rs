@@ -58,9 +58,9 @@ impl Quorum {
 
     /// Whether the lone member `name`, which was recovered and has `revision`, must stop for this quorum. That is so if
     /// etcd was recovered here too, and later or with more members: an admin who recovers again has given up the first
-    /// attempt. The old etcd still lists the name.
+    /// attempt. The old etcd is earlier, and still lists the name.
     pub fn outranks(&self, name: &str, revision: u64) -> bool {
-        self.members.iter().all(|member| member.name != name) && (self.members.len() > 1 || self.follows(revision))
+        self.follows(revision) || (self.members.len() > 1 && self.members.iter().all(|member| member.name != name))
     }
 }
 
@@ -198,6 +198,7 @@ mod tests {
         assert!(second.outranks("cp-1", first.revision) && !first.outranks("cp-2", second.revision));
         assert_eq!(plan_rejoin(&[first, second.clone()], address(1)), Ok(vec![&second]));
         assert!(build_quorum(1, &[1, 3], 500).outranks("cp-2", 900), "the earlier one has grown");
+        assert!(build_quorum(2, &[1, 2, 3], 900).outranks("cp-1", 500), "a new machine has the name");
         assert!(!build_quorum(2, &[1, 2, 3], 10).outranks("cp-1", 500), "that is the old etcd");
     }
 

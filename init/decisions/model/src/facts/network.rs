@@ -114,7 +114,10 @@ impl Facts {
         let mut address = self.choose_primary_address(network, settings)?;
         if settings.cluster.is_dual_stack() {
             let pinned = self.pinned.as_ref().and_then(|pinned| pinned.second_address);
-            address.second_ip = Some(network.choose_second_address(&address, pinned, &settings.os.network)?);
+            // etcd and the API server need only the primary address, so a router that has lost its prefix stops no node.
+            let lost = pinned.filter(|_| self.pinned.as_ref().is_some_and(|pinned| pinned.address == address.ip));
+            let found = network.choose_second_address(&address, pinned, &settings.os.network);
+            address.second_ip = Some(found.or_else(|error| lost.ok_or(error))?);
         }
         Ok(address)
     }
@@ -215,8 +218,7 @@ impl Network {
         let addresses = self.interfaces.iter().filter(|it| it.name == primary.interface).flat_map(|it| &it.addresses);
         let usable = addresses.map(|address| address.ip).filter(|ip| ip.is_ipv4() == ipv4 && !is_local_only(*ip));
         let best = usable.min_by_key(|ip| (pinned != Some(*ip), !network_config::assigns_address(files, *ip), *ip));
-        // etcd and the API server need only the primary address, so a router that has lost its prefix stops no node.
-        best.or(pinned).ok_or_else(|| NodeAddressError::NoSecondAddress {
+        best.ok_or_else(|| NodeAddressError::NoSecondAddress {
             interface: primary.interface.clone(),
             family: name_ip_family(ipv4),
         })
@@ -407,6 +409,9 @@ mod tests {
         assert!(report.findings(crate::preflight::Severity::Error).any(|it| it.fix.starts_with("give eth0 an IPv6")));
 
         let pinned = PinnedIdentity { name: "a".into(), address: ip("10.0.2.15"), second_address: Some(ip("fd07::9")) };
+        let moved =
+            Facts { pinned: Some(PinnedIdentity { address: ip("10.9.0.1"), ..pinned.clone() }), ..facts.clone() };
+        assert!(moved.node_address(&settings).is_err(), "another card without IPv6 is no place to go");
         let member = Facts { pinned: Some(pinned), ..facts.clone() };
         let late = member.check_network_ready(&settings, &member.node_address(&settings).unwrap()).unwrap();
         assert!(late.may_be_ignored(std::time::Duration::from_secs(30), Default::default()), "{late}");

@@ -87,11 +87,11 @@ impl Facts {
             return Some(NotReady::OldAddress { address: late, idle_card: None });
         }
         let link = network.links.iter().find(|link| link.name == address.interface);
-        if !self.belongs_to_cluster && link.is_some_and(|link| !link.has_carrier) {
-            return Some(NotReady::NoCarrier(address.interface.clone()));
-        }
+        let no_carrier = link
+            .filter(|it| !it.has_carrier && !self.belongs_to_cluster)
+            .map(|it| NotReady::NoCarrier(it.name.clone()));
         if is_certain && address.second_ip.is_none_or(|ip| pinned_second == Some(ip)) {
-            return None;
+            return no_carrier;
         }
         let ipv4 = settings.cluster.pod_cidr.address.is_ipv4();
         if let Some(link) = link
@@ -104,8 +104,8 @@ impl Facts {
             };
             return Some(NotReady::NotConfigured { interface: link.name.clone(), file: file.to_owned(), observed });
         }
-        if is_certain {
-            return None;
+        if is_certain || no_carrier.is_some() {
+            return no_carrier;
         }
         let files = &settings.os.network;
         let old = self.pinned.as_ref().filter(|_| settings.role != Some(Role::Worker));

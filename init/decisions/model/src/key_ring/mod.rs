@@ -204,6 +204,14 @@ impl KeyRing {
         !self.old.is_empty() && !self.new.is_empty()
     }
 
+    /// Whether this ring's latest replacement has dropped keys that the other ring still uses, as one from an older backup does.
+    pub fn has_left_behind(&self, other: &KeyRing) -> bool {
+        let knows_replacement =
+            [other.position(), other.earlier_position].iter().any(|it| it.digest == self.position().digest);
+        let is_later = |key: &SharedKey| other.replaced_at.get(key) < self.replaced_at.get(key);
+        self.stage == KeyStage::Drop && !knows_replacement && self.new.keys().any(is_later)
+    }
+
     pub fn has_keys_of(&self, stage: KeyStage) -> bool {
         self.is_open() || stage == self.stage
     }

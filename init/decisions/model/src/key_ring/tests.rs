@@ -117,3 +117,20 @@ fn replacement_that_the_cluster_never_learns_of_leaves_the_position() {
     ring.enter(KeyStage::Trust, [7; 32]);
     assert!(ring.position_of_files() == ring.position() && ring.position().digest != ended.digest);
 }
+
+#[test]
+fn ring_of_an_older_backup_is_left_behind_and_one_of_the_same_or_the_next_replacement_is_not() {
+    let replace = |mut ring: KeyRing, old, time| {
+        prepare(&mut ring, old, false);
+        let open = ring.clone();
+        ring.enter(KeyStage::Drop, [7; 32]);
+        ring.retire(time);
+        (open, ring)
+    };
+    let (_, first) = replace(KeyRing::default(), 1, 100);
+    let (open, second) = replace(first.clone(), 2, 200);
+    // Each machine notes its own time.
+    let (next, _) = replace(replace(first.clone(), 2, 190).1, 3, 300);
+    let others = [KeyRing::default(), first, open, second.clone(), next];
+    assert_eq!(others.map(|other| second.has_left_behind(&other)), [true, true, false, false, false]);
+}

@@ -135,12 +135,13 @@ impl LocalVolume {
         })
     }
 
-    /// Returns a volume of any kind if only this node can use it. Drivers name the node under keys of their own.
+    /// Returns a volume of any kind if it was claimed and only this node can use it. Drivers name the node under keys of their own.
     pub fn find_on_node(volume: &PersistentVolume, node: &str) -> Option<Self> {
         let terms = &volume.spec.node_affinity.required.node_selector_terms;
         let mut requirements = terms.iter().map(|term| term.match_expressions.iter());
-        let is_tied =
-            !terms.is_empty() && requirements.all(|mut it| it.any(|it| it.operator == "In" && it.values == [node]));
+        let is_tied = volume.spec.claim_ref.is_some()
+            && !terms.is_empty()
+            && requirements.all(|mut it| it.any(|it| it.operator == "In" && it.values == [node]));
         let own = Self::from_object(volume).filter(|it| it.node == node);
         own.or_else(|| is_tied.then(|| Self::without_folder(volume, node.to_owned())))
     }

@@ -78,8 +78,7 @@ fn volume_of_any_driver_is_on_a_node_if_no_other_can_use_it() {
     let is_on_worker = |terms: &[&[&str]]| {
         let build =
             |values| json!({"matchExpressions": [{"key": "openebs.io/nodename", "operator": "In", "values": values}]});
-        let spec =
-            json!({"nodeAffinity": {"required": {"nodeSelectorTerms": Vec::from_iter(terms.iter().map(build))}}});
+        let spec = json!({"claimRef": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": Vec::from_iter(terms.iter().map(build))}}});
         LocalVolume::find_on_node(&serde_json::from_value(json!({"spec": spec})).unwrap(), "w-1").is_some()
     };
     assert!(is_on_worker(&[&["w-1"]]));

@@ -26,7 +26,7 @@ use crate::etcd::{
     EtcdClient, MembershipReply, format_client_url, format_peer_url, hand_over_api_address, read_members,
     save_endpoints, save_membership, snapshots,
 };
-use crate::state::ThisNode;
+use crate::state::{ThisNode, key_ring};
 
 /// The limit of one request. A member that takes longer counts as silent.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -290,6 +290,9 @@ pub fn finish_rejoin(
 fn install_membership(root: &SystemRoot, membership: &Membership) -> Result<(), HostError> {
     snapshots::set_data_aside(root, true).context("set etcd's old data aside")?;
     save_membership(root, membership)?;
+    // The machine may have restored a snapshot itself, and those data are gone.
+    remove_marker(root, paths::RESTORE_MARKER)?;
+    key_ring::forget_restored_data(root)?;
     remove_marker(root, paths::ETCD_LEFT_OUT)
 }
 

@@ -127,7 +127,8 @@ fn prepare_file_system(root: &SystemRoot, disk: &str, purpose: DiskPurpose) -> R
                 ["-q", "-L", label, "-m", "0", "-I", "256", "-O", "quota,project", "-E", "quotatype=prjquota", &name];
             process::run_program("mkfs.ext4", &arguments, PROGRAM_TIMEOUT).map(drop).map_err(to_fault)
         }
-        DiskContents::Own => match host_disk::check_file_system(&device, &host_disk::read_command_line(root)) {
+        // `fsck.repair=yes` is offered for /var, and must not delete from another disk.
+        DiskContents::Own => match host_disk::check_file_system(&device, "") {
             Ok(_) => Ok(()),
             Err(VarError::Damaged { fsck_output, .. }) => Err(DiskFault::Damaged(fsck_output)),
             Err(error) => Err(to_fault(error)),

@@ -88,6 +88,12 @@ pub fn prepare_keys(root: &SystemRoot) -> Result<(), HostError> {
         .context(paths::ENCRYPTION_CONFIG)
 }
 
+/// For a rejoin, during which no agent runs. A boot has locked the node's files itself.
+pub fn forget_restored_data(root: &SystemRoot) -> Result<(), HostError> {
+    let mut ring = read_ring(root)?;
+    if std::mem::take(&mut ring.local.has_restored_data) { write_ring(root, &ring) } else { Ok(()) }
+}
+
 pub fn read_node_key(root: &SystemRoot) -> Result<[u8; 32], HostError> {
     Ok(Ed25519Key::load(read_text(root, paths::NODE_KEY)?.as_bytes())?.public_key())
 }

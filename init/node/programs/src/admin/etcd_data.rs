@@ -18,7 +18,7 @@ use protocol::admin::maintenance::{RECIPIENT_KEY_TYPES, UNDO_REVOCATIONS_FLAG};
 use serde_json::json;
 
 use crate::admin::error::{MaintenanceError, MaintenanceResult, fail, refuse};
-use crate::admin::etcd_recovery::{await_quorums, require_settled_release};
+use crate::admin::etcd_recovery::{await_quorums, require_harmless_reboot};
 use crate::admin::keepalive::run_with_keepalives;
 use crate::admin::service::Caller;
 use model::etcd::snapshots::Snapshot;
@@ -45,7 +45,7 @@ pub(super) fn restore_snapshot(
 ) -> MaintenanceResult {
     let _lock = lock_maintenance(root)?;
     let snapshot = require_snapshot(root, name)?;
-    require_settled_release(root)?;
+    require_harmless_reboot(root)?;
     if !keep_release
         && name.starts_with("finish-")
         && let Some(lost) = requests::find_lost_release(root, name)?

@@ -10,11 +10,14 @@ use configuration::settings::Source;
 use configuration::settings::pinned::PinnedSettings;
 use configuration::sources::returning::ResetOutlook;
 use model::etcd::recovery::Departure;
+use model::upgrade::os_image::choose_os_image_task;
+use model::upgrade::status::ReleaseStatus;
 use node::cluster::maintenance::stop_machine;
 use node::etcd::{self, recovery};
 use node::machine::volume_folders::list_volume_folders;
 use node::release::releases::{load_release_keys, open_release, read_running_os_image};
 use node::state::{ThisNode, never_ready, reset_request};
+use node::upgrade::supervisor_channel::read_release_status;
 use protocol::admin::maintenance::{ResetAction, ResetTarget, build_rejoin_error, refuse_keeping_volumes};
 
 /// Says what a reset would do to this machine.
@@ -33,7 +36,7 @@ pub fn describe_reset(root: &SystemRoot, name: String, control_plane: bool) -> R
     }
 }
 
-fn read_releases(root: &SystemRoot) -> Option<[ReleaseVersion; 2]> {
+pub(super) fn read_releases(root: &SystemRoot) -> Option<[ReleaseVersion; 2]> {
     let running = ThisNode::load(root).ok()?.release.effective_version().ok()?;
     let factory = open_release(&root.path(paths::FACTORY_RELEASE), &load_release_keys(root).ok()?).ok()?;
     Some([running, factory.manifest.version])
@@ -71,6 +74,12 @@ pub fn leave_etcd_and_reset(
         apply_reset_action(root, action, keep_volumes)?;
         let rejoins = recovery::start_rejoin(root).map_err(build_rejoin_error)?;
         return Ok(rejoins.then(|| "It returns to etcd, and its API server starts again.".to_owned()));
+    }
+    // The reset would end the trial, and nobody has compared the earlier image's release with the cluster's.
+    let is_on_trial = |status: ReleaseStatus| choose_os_image_task(&status.table, status.os_image.version()).is_some();
+    if keep_volumes && read_release_status(root).is_ok_and(is_on_trial) {
+        let (reason, fix) = ("its OS image is on trial", "wait for the verdict, or end it: kubeboot rollback --wait");
+        return Err(CommandError::new(Exit::Rejected, "The machine was not reset", reason, fix));
     }
     let is_refused = keep_volumes && !reset_request::can_keep_volumes(root);
     let effect = match load_control_plane(root) {

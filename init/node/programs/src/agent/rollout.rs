@@ -354,7 +354,8 @@ impl Participant {
 
     /// Its settings or keys may be what keeps this control plane's own API server down. So it takes others through another.
     fn follow_lease_elsewhere(&mut self) {
-        if !self.this_node.is_control_plane() {
+        // One that is left out of etcd can pass no trial, and the last step of keys would leave it unknown to the cluster.
+        if !self.this_node.is_control_plane() || etcd::recovery::is_left_out(&self.root) {
             return;
         }
         let (root, this_node) = (&self.root, &self.this_node);

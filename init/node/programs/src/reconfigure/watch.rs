@@ -62,9 +62,10 @@ impl<'a> WatchedSettings<'a> {
         WatchedSettings { is_after_boot: true, is_only_about_kubelet, ..Self::new(change, baseline) }
     }
 
-    /// A disk that the settings have not named before this boot must be in use.
+    /// A disk that takes the place of another must be in use. A first one loses nothing, and may need a repair.
     pub(super) fn require_new_disks(&mut self, before: &Settings) {
-        let is_new = |it: &DiskPurpose| it.find_disk(before) != it.find_disk(&self.change.this_node.settings);
+        let now = &self.change.this_node.settings;
+        let is_new = |it: &DiskPurpose| it.find_disk(before).is_some_and(|old| Some(old) != it.find_disk(now));
         self.baseline.extend(DiskPurpose::ALL.into_iter().filter(is_new).map(DiskPurpose::check));
     }
 

@@ -105,7 +105,7 @@ impl Supervisor {
     fn run(mut self) -> Result<Infallible, HostError> {
         let socket = WakeSocket::bind(&self.root).context(paths::UPGRADE_SOCKET)?;
         probe_pod::remove_leftovers(&self.root);
-        if let Err(error) = self.adopt_image_without_trial() {
+        if let Err(error) = self.end_forgotten_trial() {
             warn!("the boot loader still counts the tries of this OS image: {error}");
         }
         let mut last_error = LastMessage::default();

@@ -74,13 +74,20 @@ impl Supervisor {
         .map(drop)
     }
 
-    /// A reset during an image's trial deletes the slot table. No verdict would end the counting of boots, nor the deadline.
-    pub(super) fn adopt_image_without_trial(&self) -> Result<(), HostError> {
-        if is_boot_counted(&self.root) && !slot_table::read_slots(&self.root)?.has_os_image_upgrade() {
-            Esp::open(&self.root)?.bless_entry(releases::read_running_os_image(&self.root)?.version())?;
-            systemd::stop_units(&[DEADLINE_TIMER], STOP_TIMEOUT)?;
+    /// A reset during an image's trial deletes the slot table, so no verdict would end the counting of its boots.
+    pub(super) fn end_forgotten_trial(&mut self) -> Result<(), HostError> {
+        if !is_boot_counted(&self.root) || slot_table::read_slots(&self.root)?.has_os_image_upgrade() {
+            return Ok(());
         }
-        Ok(())
+        let (esp, running) = (Esp::open(&self.root)?, releases::read_running_os_image(&self.root)?.version());
+        if !esp.has_other_good_entry(running)? {
+            esp.bless_entry(running)?;
+            return Ok(systemd::stop_units(&[DEADLINE_TIMER], STOP_TIMEOUT)?);
+        }
+        warn!("a reset has ended the trial of {running}, so the machine returns to the OS image before it");
+        esp.remove_entries(|version| version == running)?;
+        drop(esp);
+        self.reboot_machine()
     }
 
     fn explain_fallback(&self, slots: &Slots, content: &SlotContent) -> Result<(SlotEvent, String), HostError> {

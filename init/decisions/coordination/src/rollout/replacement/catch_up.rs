@@ -71,7 +71,9 @@ impl KeyRollout {
             position,
             lacks_keys: earlier.lacks_keys || is_apart,
             needs_readmission: earlier.needs_readmission
-                || (is_identity_stolen && (stage, self.target) == (KeyStage::Old, KeyStage::Drop)),
+                || (is_identity_stolen
+                    && !node.is_control_plane
+                    && (stage, self.target) == (KeyStage::Old, KeyStage::Drop)),
         })
     }
 

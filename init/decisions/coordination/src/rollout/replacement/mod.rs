@@ -238,6 +238,11 @@ impl UpgradeState {
     }
 }
 
+/// After a theft, a replacement that no node has begun counts too: the status must fail until it has ended.
+fn is_under_way(ring: &KeyRing) -> bool {
+    ring.is_open() && (ring.stage != KeyStage::Old || ring.replacement.as_ref().is_some_and(|it| it.is_after_theft))
+}
+
 impl UpgradeObject {
     /// Whether a control plane with this ring has to look at the cluster's state, by [`Self::follow_control_plane`].
     pub fn may_lag_behind(ring: &KeyRing, was_restored: bool) -> bool {
@@ -254,7 +259,11 @@ impl UpgradeObject {
         was_restored: bool,
         now: UnixSeconds,
     ) {
+        let is_lost = |ended: &KeyRollout| {
+            ended.has_ended() && is_under_way(ring) && ring.position().digest != Some(ended.replacement.digest)
+        };
         match &self.state.keys {
+            Some(ended) if is_lost(ended) => self.adopt_replacement(ring, lowest_release, now),
             Some(_) if !was_restored => {}
             Some(rollout) if rollout.is_as_new_as(ring, nodes) => self.pause_restored_replacement(ring, now),
             _ => self.adopt_replacement(ring, lowest_release, now),
@@ -286,7 +295,9 @@ impl UpgradeObject {
     /// have to catch up, and take `lowest_release`.
     pub fn adopt_replacement(&mut self, ring: &KeyRing, lowest_release: Option<ReleaseVersion>, now: UnixSeconds) {
         let behind = self.state.keys.take().map(|restored| restored.behind).unwrap_or_default();
-        let (is_undone, has_begun) = (!ring.is_open() && ring.stage == KeyStage::Old, ring.stage != KeyStage::Old);
+        let is_undone = !ring.is_open() && ring.stage == KeyStage::Old;
+        let has_begun = ring.stage != KeyStage::Old || is_under_way(ring);
+        let target = if ring.is_open() { ring.stage.max(KeyStage::Trust) } else { ring.stage };
         self.state.keys = ring.replacement.clone().filter(|_| is_undone || has_begun).map(|replacement| {
             let text = match ring.is_open() {
                 true => {
@@ -299,10 +310,12 @@ impl UpgradeObject {
             KeyRollout {
                 is_undoing: is_undone,
                 behind,
-                needs_rewrite: !has_dropped && !is_undone && replacement.keys.contains(&SharedKey::Encryption),
+                needs_rewrite: !has_dropped
+                    && ring.stage != KeyStage::Old
+                    && replacement.keys.contains(&SharedKey::Encryption),
                 is_idle: !ring.is_open(),
                 lowest_release: lowest_release.filter(|_| has_dropped),
-                ..KeyRollout::new(replacement, ring.stage, self.state.record_event(now, text), UpgradeOptions::DEFAULT)
+                ..KeyRollout::new(replacement, target, self.state.record_event(now, text), UpgradeOptions::DEFAULT)
             }
         });
     }

@@ -113,3 +113,28 @@ fn node_that_still_accepts_stolen_keys_is_known_after_the_end() {
     let rollout = cluster.object.state.keys.as_ref().unwrap();
     assert!(rollout.has_ended() && rollout.is_stolen_key_left_on(&rollout.find_lag(&cluster.nodes[4]).unwrap()));
 }
+
+#[test]
+fn replacement_after_a_theft_outlasts_a_snapshot_from_before_it() {
+    let mut earlier = build_ring(KeyStage::Drop, false);
+    earlier.replacement.as_mut().unwrap().digest = OLD;
+    for (stage, was_restored) in [(KeyStage::Old, true), (KeyStage::Trust, false)] {
+        for data in [KeyRing::default(), earlier.clone()] {
+            let (mut cluster, mut ring) = (start_replacement(&SharedKey::ALL), build_ring(stage, true));
+            ring.replacement.as_mut().unwrap().is_after_theft = true;
+            cluster.object.adopt_replacement(&data, None, 0);
+            cluster.object.follow_control_plane(&ring, &cluster.nodes, None, was_restored, 0);
+            assert_eq!(cluster.object.state.find_open_replacement().map(|it| it.target), Some(KeyStage::Trust));
+        }
+    }
+}
+
+#[test]
+fn control_plane_is_never_asked_to_be_readmitted() {
+    let (mut cluster, mut ring) = (start_replacement(&SharedKey::ALL), build_ring(KeyStage::Drop, false));
+    let replacement = ring.replacement.as_mut().unwrap();
+    (replacement.is_after_theft, replacement.keys) = (true, SharedKey::ALL.into());
+    cluster.object.adopt_replacement(&ring, None, 0);
+    let rollout = cluster.object.state.keys.as_ref().unwrap();
+    assert_eq!([1, 4].map(|index| rollout.find_lag(&cluster.nodes[index]).unwrap().needs_readmission), [false, true]);
+}

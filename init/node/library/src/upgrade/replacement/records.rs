@@ -17,14 +17,27 @@ fn list_control_planes(store: &EnrolmentStore) -> Result<impl Iterator<Item = No
     Ok(store.list_nodes(&mut Vec::new())?.into_iter().filter(|node| node.record.role == NodeRole::ControlPlane))
 }
 
-/// Records this machine's new node key. After a restore, it also takes back the node keys that the snapshot has revived.
-pub fn repair_records(root: &SystemRoot, this_node: &ThisNode, store: &EnrolmentStore) -> Result<(), HostError> {
-    let (ring, now) = (key_ring::read_ring(root)?, clock::unix_seconds());
-    if let Some(former) = ring.local.former_node_key
+/// Lets a cluster whose data are from before this machine's new node key know it again, unless it has revoked the former one.
+pub fn introduce_node_key(root: &SystemRoot, this_node: &ThisNode, store: &EnrolmentStore) -> Result<(), HostError> {
+    match key_ring::read_ring(root)?.local.former_node_key {
+        Some(former) if !store.is_removed(&former)? => record_new_node_key(root, this_node, store),
+        _ => Ok(()),
+    }
+}
+
+fn record_new_node_key(root: &SystemRoot, this_node: &ThisNode, store: &EnrolmentStore) -> Result<(), HostError> {
+    if let Some(former) = key_ring::read_ring(root)?.local.former_node_key
         && let Some(record) = store.find_node(&this_node.node.name)?.filter(|it| it.record.public_key == former)
     {
-        store.replace_node_key(&record, key_ring::read_node_key(root)?, now)?;
+        store.replace_node_key(&record, key_ring::read_node_key(root)?, clock::unix_seconds())?;
     }
+    Ok(())
+}
+
+/// Records this machine's new node key. After a restore, it also takes back the node keys that the snapshot has revived.
+pub fn repair_records(root: &SystemRoot, this_node: &ThisNode, store: &EnrolmentStore) -> Result<(), HostError> {
+    record_new_node_key(root, this_node, store)?;
+    let (ring, now) = (key_ring::read_ring(root)?, clock::unix_seconds());
     let replaced_at = ring.replaced_at.get(&SharedKey::Identity).filter(|_| ring.local.has_restored_data);
     let Some(&replaced_at) = replaced_at else { return Ok(()) };
     // Until the last step has ended, the ring does not know the others' keys. Only a theft is worth locking them out.

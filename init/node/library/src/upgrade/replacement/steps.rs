@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::certificates::CertificateAuthority;
+use base::certificates::shared_keys::SharedKey;
 use common::sys::clock;
 use common::sys::error::HostError;
 use common::sys::root::SystemRoot;
@@ -115,8 +116,8 @@ fn settle_control_plane(
             rewrite_secrets(root, this_node, api)?;
         }
         key_ring::update_ring(root, |ring| Ok(std::mem::take(&mut ring.local.has_restored_data)))?;
-    } else if ring.stage == KeyStage::Drop
-        && ring.find_new_identity().is_some()
+    } else if (ring.replaced_at.contains_key(&SharedKey::Identity)
+        || (ring.stage == KeyStage::Drop && ring.find_new_identity().is_some()))
         && rollout.is_some_and(KeyRollout::has_ended)
     {
         records::remember_node_keys(root, &store)?;

@@ -76,7 +76,7 @@ fn check_foreign_volume(cluster: &mut UpgradeCluster) -> Result<()> {
     let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [WORKER]}]});
     let spec = json!({
         "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "local": {"path": "/mnt/pg"},
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}, "claimRef": {"namespace": "default", "name": "pg"},
     });
     let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "by-hand"}, "spec": spec});
     cluster.kubectl.apply(&volume.to_string())?;
