@@ -59,7 +59,8 @@ fn locate_volume_disk(cluster: &UpgradeCluster) -> PathBuf {
 fn change_while_off(cluster: &mut UpgradeCluster, change: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     cluster.machine.cut_power()?;
     change(&locate_volume_disk(cluster))?;
-    cluster.await_reboot().map(drop)
+    cluster.restart_if_stopped()?;
+    cluster.measure_boot().map(drop)
 }
 
 fn check_data(cluster: &UpgradeCluster) -> Result<()> {
@@ -121,13 +122,11 @@ fn check_lost_disk(cluster: &mut UpgradeCluster) -> Result<()> {
     let text = render_part(&[WORKER], "storage.disk = \"/dev/ubdx\"\nstorage.container-disk = \"none\"");
     apply(cluster, &text, &["--wait", "--hold=5", "--timeout=90"], 0, &[])?;
     change_while_off(cluster, |_| Ok(()))?;
-    let rolled_back = await_step(&*cluster.machine, ROLLED_BACK, 1);
-    if rolled_back.is_err() {
+    if let Err(error) = await_step(&*cluster.machine, ROLLED_BACK, 1) {
         apply(cluster, "", &["--wait", "--hold=5"], 0, &[])?;
-        cluster.machine.cut_power()?;
+        return change_while_off(cluster, |_| Ok(())).and(Err(error));
     }
     cluster.await_reboot()?;
-    rolled_back?;
     check_data(cluster)
 }
 
