@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -74,6 +75,7 @@ func runProvisioner(ctx context.Context) error {
 	if !cache.WaitForCacheSync(ctx.Done(), claims.HasSynced, classes.HasSynced, volumes.HasSynced) {
 		return nil
 	}
+	p.restoreQuotas(volumes.GetStore().List())
 	wait.UntilWithContext(ctx, func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
@@ -93,6 +95,23 @@ func runProvisioner(ctx context.Context) error {
 		}
 	}, 3*time.Second)
 	return nil
+}
+
+// restoreQuotas gives volumes their sizes again. A repair of the file system before this boot may have lost them.
+func (p *provisioner) restoreQuotas(volumes []any) {
+	for _, object := range volumes {
+		volume := object.(*corev1.PersistentVolume)
+		data, err := p.findDataToGrow(volume)
+		if err != nil || volume.Status.Phase != corev1.VolumeBound {
+			continue
+		}
+		if size, err := readSize(filepath.Dir(data)); err != nil || size != 0 {
+			continue
+		}
+		if err := p.store.ensure(data, volume.Spec.Capacity.Storage().Value()); err != nil {
+			klog.ErrorS(err, "Cannot give a volume its quota again", "volume", volume.Name)
+		}
+	}
 }
 
 // ShouldProvision is true for the claims that the scheduler has given to this node.
@@ -133,10 +152,9 @@ func (p *provisioner) Provision(_ context.Context, options library.ProvisionOpti
 		return nil, library.ProvisioningFinished, err
 	}
 	size, path := options.PVC.Spec.Resources.Requests.Storage(), p.store.locate(options.PVName)
-	if err := p.store.ensure(path, size.Value()); errors.As(err, &noRoomError{}) {
+	// Another node may have room, or a disk that works.
+	if err := p.store.ensure(path, size.Value()); err != nil {
 		return nil, library.ProvisioningReschedule, err
-	} else if err != nil {
-		return nil, library.ProvisioningFinished, err
 	}
 	p.keeper.unconfirmed.Store(options.PVName, true)
 	thisNode := corev1.NodeSelectorRequirement{Key: corev1.LabelHostname, Operator: corev1.NodeSelectorOpIn, Values: []string{p.node}}

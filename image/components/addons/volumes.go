@@ -14,7 +14,7 @@ import (
 )
 
 // A volume is the directory ROOT/NAME/data, or ROOT/disk/NAME/data if the node has a disk for volumes. NAME has a
-// project quota of the volume's size, and no pod sees it. The quotas are the only record of the sizes.
+// project quota of the volume's size, and no pod sees it. The quotas are the node's only record of the sizes.
 const (
 	diskFolder = "disk"
 	dataFolder = "data"

@@ -56,6 +56,8 @@ pub enum CheckId {
     Addons,
     Cordon,
     Clock,
+    /// The next boot opens an encrypted `/var` without a person.
+    Tpm,
     /// A check that is named after a setting or a file, or one of a newer kubeboot.
     #[serde(skip)]
     Other(String),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::console_text::ErrorReport;
+use base::fix::Problem;
 use base::lenient::Lenient;
 use base64::Engine as _;
 use serde::Deserialize;
@@ -10,8 +11,22 @@ use zeroize::Zeroizing;
 
 /// The name of the opened device below `/dev/mapper`.
 pub const MAPPING_NAME: &str = "kubeboot-var";
-/// The first bytes of an encrypted partition.
-pub const LUKS_MAGIC: [u8; 6] = *b"LUKS\xba\xbe";
+/// The offsets and first bytes of LUKS2's two headers. cryptsetup restores either from the other.
+const LUKS_MAGICS: [(usize, &[u8]); 2] = [(0, b"LUKS\xba\xbe"), (16 << 10, b"SKUL\xba\xbe")];
+/// Why the TPM will not open `/var` at the next boot, from the initrd to `kubeboot status`.
+pub const TPM_PROBLEM_FILE: &str = "/run/kubeboot/tpm-problem";
+
+/// Whether a partition that begins with these bytes is encrypted.
+pub fn has_luks_header(start: &[u8]) -> bool {
+    LUKS_MAGICS.iter().any(|(offset, magic)| start.get(*offset..).is_some_and(|rest| rest.starts_with(magic)))
+}
+
+/// Explains a `/var` that only its recovery key opens.
+pub fn explain_missing_tpm(reason: &str) -> Problem {
+    let fix = "switch the TPM on in the firmware, restart the machine, and type the key once more. Until then, every \
+               reboot waits at the console";
+    Problem::new(format!("only the recovery key opens /var: {reason}"), fix)
+}
 /// The most that the first copy of a LUKS2 header can have. Its JSON begins behind a binary part, and ends with a zero.
 pub const MAX_HEADER_BYTES: u64 = 4 << 20;
 const BINARY_HEADER_BYTES: usize = 4096;
@@ -84,7 +99,14 @@ mod tests {
         let sealed = header(r#""0": {"type": "other"}, "1": {"type": "systemd-tpm2", "tpm2_pubkey": "a2V5Cg=="}"#);
         assert!(is_sealed_for_others(&sealed, b"other") && !is_sealed_for_others(&sealed, b"key"));
         // Only the recovery key opens these, with any image.
-        assert!(!is_sealed_for_others(&header(""), b"key") && !is_sealed_for_others(&LUKS_MAGIC, b"key"));
+        assert!(!is_sealed_for_others(&header(""), b"key") && !is_sealed_for_others(LUKS_MAGICS[0].1, b"key"));
+    }
+
+    #[test]
+    fn a_partition_is_encrypted_while_one_of_its_headers_is_left() {
+        let second = [&[0; 16 << 10][..], b"SKUL\xba\xbe"].concat();
+        assert!(has_luks_header(b"LUKS\xba\xbe\0\x02") && has_luks_header(&second));
+        assert!(!has_luks_header(&[0; 20 << 10]) && !has_luks_header(b"LUKS"));
     }
 
     #[test]

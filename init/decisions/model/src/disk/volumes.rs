@@ -79,11 +79,12 @@ impl DiskPurpose {
                  an array only on disks without data. To see the disks: ",
             ),
             DiskFault::Missing => name_another("attach the disk"),
+            DiskFault::Late => Fix::new("restart the machine. To see the disks: "),
             DiskFault::Foreign(_) => name_another("attach the right disk"),
             DiskFault::Failed(_) => name_another("check the disk and its cable"),
             DiskFault::Damaged(_) => Fix::new(format!(
                 "copy the disk if you can, because a repair deletes what is beyond repair. Then run `chroot /host \
-                 e2fsck -y {disk}` in a debug pod (docs/debugging.md), and restart the machine. To see the disks: "
+                 e2fsck -fy {disk}` in a debug pod (docs/debugging.md), and restart the machine. To see the disks: "
             )),
         };
         Problem::new(finding, fix.run_here("kubeboot inspect disks"))
@@ -100,11 +101,20 @@ impl DiskPurpose {
     }
 }
 
+/// The quotas leave room, so only a privileged pod can fill the disk of the volumes.
+pub fn explain_full_disk(disk: &str) -> Problem {
+    let fix =
+        "enlarge the disk and restart the machine, or delete what privileged pods have written beyond their claims";
+    Problem::new(format!("storage.disk {disk} has under 1% of its space or inodes left"), fix)
+}
+
 /// Why a further disk is left alone.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiskFault {
     #[error("the machine has no such device")]
     Missing,
+    #[error("it has appeared only after the boot")]
+    Late,
     /// It has something else, as a sentence.
     #[error("{0}")]
     Foreign(String),
@@ -198,6 +208,6 @@ mod tests {
         start[1080..1082].copy_from_slice(&[0x53, 0xef]);
         let fault = judge_disk(LABEL, Signatures { exit: Some(2), output: "", errors: "", start: &start }).unwrap_err();
         let text = DiskPurpose::Volumes.explain_unused("/dev/vdb", &fault).to_string();
-        assert!(text.contains("e2fsck -y /dev/vdb") && !text.contains("empty"), "{text}");
+        assert!(text.contains("e2fsck -fy /dev/vdb") && !text.contains("empty"), "{text}");
     }
 }

@@ -37,8 +37,11 @@ pub fn check_disk(disk: DiskSpace, is_control_plane: bool) -> Outcome {
 
 /// Says why the kubelet refuses new pods, if it does. A failing check `disk` has the better fix for a full disk.
 pub fn describe_pressure(node: &Node, disk_fails: bool) -> Option<String> {
-    let conditions =
-        [("DiskPressure", "space or inodes on /var"), ("PIDPressure", "process IDs"), ("MemoryPressure", "memory")];
+    let conditions = [
+        ("DiskPressure", "space or inodes on /var and on its container disk"),
+        ("PIDPressure", "process IDs"),
+        ("MemoryPressure", "memory"),
+    ];
     let is_reported = |kind: &str| node.find_condition(kind).is_some_and(Condition::is_true);
     let (kind, resource) = conditions.into_iter().skip(disk_fails.into()).find(|(kind, _)| is_reported(kind))?;
     let lacks_only_memory = kind == "MemoryPressure" && !is_reported("DiskPressure");

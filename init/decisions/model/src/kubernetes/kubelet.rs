@@ -212,6 +212,7 @@ fn build_config(context: &RenderContext<'_>) -> Value {
         "systemReserved": {"cpu": "50m", "memory": if context.reserves_memory { RESERVED_MEMORY } else { "128Mi" }},
         "evictionHard": {
             "imagefs.available": "10%",
+            "imagefs.inodesFree": "5%",
             "memory.available": "100Mi",
             "nodefs.available": "10%",
             "nodefs.inodesFree": "5%",

@@ -11,7 +11,7 @@ use base::paths;
 use common::sys::error::{Context, HostError};
 use common::sys::root::SystemRoot;
 use common::sys::{files, process};
-use model::disk::encryption::LUKS_MAGIC;
+use model::disk::encryption::has_luks_header;
 use model::disk::gpt::{self, GptPartition};
 use model::disk::{Disk, ESP_LABEL, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
 use model::facts::DiskSpace;
@@ -195,8 +195,8 @@ fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError> {
 
 /// Whether a partition begins with a LUKS header.
 pub fn is_encrypted(device: &Path) -> bool {
-    let mut magic = [0; LUKS_MAGIC.len()];
-    File::open(device).and_then(|file| file.read_exact_at(&mut magic, 0)).is_ok() && magic == LUKS_MAGIC
+    let mut start = vec![0; 32 << 10];
+    File::open(device).and_then(|file| file.read_exact_at(&mut start, 0)).is_ok() && has_luks_header(&start)
 }
 
 /// Returns the length of a block device in bytes.

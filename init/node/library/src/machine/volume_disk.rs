@@ -3,18 +3,20 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use base::paths;
 use common::sys::error::{Context, HostError};
 use common::sys::files::directory_removal::clear_directory;
 use common::sys::root::SystemRoot;
-use common::sys::{files, process, wait};
+use common::sys::{files, process, systemd, wait};
 use configuration::settings::Settings;
 use model::disk::VarError;
-use model::disk::volumes::{DiskContents, DiskFault, DiskPurpose, Signatures, judge_disk};
+use model::disk::volumes::{DiskContents, DiskFault, DiskPurpose, Signatures, explain_full_disk, judge_disk};
 use model::health::{HealthCheckResult, Outcome};
 use model::kubernetes::addons::storage::{DISK_FOLDER, FOLDER};
+use nix::libc;
 use tracing::warn;
 
 use crate::machine::{disk as host_disk, mounts};
@@ -64,7 +66,7 @@ fn mount_volume_disk(root: &SystemRoot, disk: &str, target: &Path) -> Result<(),
     files::create_directory(&root.path(FOLDER), 0o755).map_err(to_fault)?;
     files::create_directory(target, 0o700).map_err(to_fault)?;
     prepare_file_system(root, disk, DiskPurpose::Volumes)?;
-    mount_and_grow(&root.path(disk), target).map_err(to_fault)
+    mount_and_grow(&root.path(disk), target)
 }
 
 fn mount_container_disk(root: &SystemRoot, disk: &str, target: &Path) -> Result<(), DiskFault> {
@@ -72,10 +74,10 @@ fn mount_container_disk(root: &SystemRoot, disk: &str, target: &Path) -> Result<
         return Err(to_fault("containerd runs already"));
     }
     prepare_file_system(root, disk, DiskPurpose::Containers)?;
-    let mount = || -> Result<(), HostError> {
-        // The mount would hide these files, and nobody could free their space.
-        clear_directory(target, &[]).context(paths::CONTAINERD_DATA)?;
-        mount_and_grow(&root.path(disk), target)?;
+    // The mount would hide these files, and nobody could free their space.
+    clear_directory(target, &[]).context(paths::CONTAINERD_DATA).map_err(to_fault)?;
+    mount_and_grow(&root.path(disk), target)?;
+    let take_over = || -> Result<(), HostError> {
         // A reset gives the machine a new ID, and does not see this disk.
         let id = std::fs::read(root.path(paths::MACHINE_ID)).context(paths::MACHINE_ID)?;
         if files::read_optional(&target.join(OWNER_FILE))?.as_ref() != Some(&id) {
@@ -84,11 +86,17 @@ fn mount_container_disk(root: &SystemRoot, disk: &str, target: &Path) -> Result<
         }
         Ok(files::set_mode(target, 0o710)?)
     };
-    mount().map_err(to_fault)
+    take_over().map_err(to_fault)
 }
 
-fn mount_and_grow(device: &Path, target: &Path) -> Result<(), HostError> {
-    mounts::mount_state(device, target).context("mount")?;
+fn mount_and_grow(device: &Path, target: &Path) -> Result<(), DiskFault> {
+    // `e2fsck -p` does not look at a file system that was unmounted cleanly.
+    mounts::mount_state(device, target).map_err(|error| match error.raw_os_error() {
+        Some(libc::EINVAL | libc::EUCLEAN | libc::EBADMSG | libc::ESRCH) => {
+            DiskFault::Damaged(format!("mount: {error}"))
+        }
+        _ => to_fault(format!("mount: {error}")),
+    })?;
     if let Err(reason) = host_disk::grow_with_device(device, target) {
         warn!("{} can't grow with its disk, and keeps its size: {reason}", target.display());
     }
@@ -115,7 +123,11 @@ fn prepare_file_system(root: &SystemRoot, disk: &str, purpose: DiskPurpose) -> R
     let is_present = || if device.exists() { Ok(()) } else { Err(DiskFault::Missing) };
     wait::wait_until("the disk", DEVICE_TIMEOUT, Duration::from_millis(200), is_present).map_err(|it| it.last_seen)?;
     let (name, label) = (device.to_string_lossy(), purpose.label());
-    let areas = read_signature_areas(&device);
+    // The thread of a disk that never answers ends with the boot.
+    let ((sender, answer), path) = (mpsc::channel(), device.clone());
+    std::thread::Builder::new().spawn(move || sender.send(read_signature_areas(&path))).map_err(to_fault)?;
+    let areas = answer.recv_timeout(DEVICE_TIMEOUT).map_err(|_| to_fault("it does not answer"))?;
+    systemd::notify_status(&format!("checking the file system on {disk}"));
     let probe =
         process::capture_output("blkid", &["--probe", "--output=export", &name], PROGRAM_TIMEOUT).map_err(to_fault)?;
     let start = areas.as_ref().map_or(&[][..], |(_, start)| start);
@@ -149,12 +161,25 @@ fn check_disk(root: &SystemRoot, purpose: DiskPurpose, disk: &str, node: &str) -
     if !mounts::is_mount_point(&root.path(purpose.mount_point())) {
         // The boot of an older release has left no reason for the containers' disk.
         let problem = std::fs::read_to_string(locate_problem(root, purpose));
+        let as_missing = purpose.explain_unused(disk, &DiskFault::Missing).to_string();
+        if problem.as_ref().is_ok_and(|it| *it == as_missing) && root.path(disk).exists() {
+            return Err(purpose.explain_unused(disk, &DiskFault::Late));
+        }
         let guess = |_| purpose.explain_unused(disk, &to_fault("the boot has not mounted it"));
         return Err(problem.map_or_else(guess, Into::into));
     }
     match find_failure(root, purpose) {
         Some(failure) => Err(purpose.explain_failure(disk, node, &failure)),
-        None => Ok(purpose.describe_use(disk)),
+        None => match rustix::fs::statvfs(root.path(purpose.mount_point())) {
+            // The kubelet watches the containers' disk.
+            Ok(it)
+                if purpose == DiskPurpose::Volumes
+                    && (it.f_bavail < it.f_blocks / 100 || it.f_favail < it.f_files / 100) =>
+            {
+                Err(explain_full_disk(disk))
+            }
+            _ => Ok(purpose.describe_use(disk)),
+        },
     }
 }
 

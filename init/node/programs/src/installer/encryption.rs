@@ -7,7 +7,7 @@ use base::console_text::ErrorReport;
 use common::sys::error::{Context, HostError};
 use common::sys::files;
 use common::sys::root::SystemRoot;
-use model::disk::encryption::{LUKS_MAGIC, MAX_HEADER_BYTES, is_sealed_for_others};
+use model::disk::encryption::{MAX_HEADER_BYTES, has_luks_header, is_sealed_for_others};
 use model::install::payload::PCR_KEY_PATH;
 
 use crate::installer::failure::report_unchanged;
@@ -25,7 +25,7 @@ pub(super) fn check_kept_var(root: &SystemRoot, device: &str) -> Result<(), Erro
     let read = File::open(root.path(device)).and_then(|file| file.take(MAX_HEADER_BYTES).read_to_end(&mut header));
     read.context(format!("can't read {device}")).map_err(report_unchanged)?;
     let problem = match fs::read(root.path(PCR_KEY_PATH)) {
-        _ if !header.starts_with(&LUKS_MAGIC) => return Ok(()),
+        _ if !has_luks_header(&header) => return Ok(()),
         Ok(key) if !is_sealed_for_others(&header, &key) => return Ok(()),
         Ok(_) => "has another signer",
         Err(_) => "is not signed",
@@ -83,7 +83,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let root = SystemRoot::at(folder.path());
         let tokens = br#"{"tokens": {"0": {"tpm2_pubkey": "a2V5"}}}"#;
-        write(&root, "/dev/luks", [&LUKS_MAGIC[..], &[0; 4090], tokens].concat());
+        write(&root, "/dev/luks", [&b"LUKS\xba\xbe"[..], &[0; 4090], tokens].concat());
         write(&root, "/dev/plain", [0; 8192]);
         assert!(check_kept_var(&root, "/dev/plain").is_ok());
         assert!(describe(check_kept_var(&root, "/dev/luks")).ends_with("is not signed"));

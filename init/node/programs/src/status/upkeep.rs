@@ -7,6 +7,7 @@ use base::check::CheckId;
 use base::paths;
 use common::sys::root::SystemRoot;
 use common::sys::{clock, files, tcp};
+use model::disk::encryption::{TPM_PROBLEM_FILE, explain_missing_tpm};
 use model::health::cordon::{self, CordonedNode};
 use model::health::{self, HealthCheckResult, Outcome, upkeep};
 use model::kubernetes::containerd::{CNI_CONFIG_DIR, CNI_CONFIG_NAME};
@@ -30,8 +31,10 @@ pub(super) fn run_checks(
 ) -> Vec<HealthCheckResult> {
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
     let lost = node.addresses().into_iter().find(|address| !tcp::has_address(*address));
+    let tpm_problem = std::fs::read_to_string(root.path(TPM_PROBLEM_FILE));
     let results = [
         name_outcome(CheckId::Disk, measure_disk_space(root).ok().map(|it| upkeep::check_disk(it, is_control_plane))),
+        name_outcome(CheckId::Tpm, tpm_problem.ok().map(|reason| Err(explain_missing_tpm(&reason)))),
         name_outcome(CheckId::EtcdSpace, is_control_plane.then(|| check_etcd(root, this_node, status)).flatten()),
         name_outcome(CheckId::Authorities, upkeep::check_authorities(&status.certificates, status.now)),
         name_outcome(

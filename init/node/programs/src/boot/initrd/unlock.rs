@@ -1,13 +1,15 @@
 //! Opens an encrypted `/var`: by the TPM, or else by the recovery key that a person types.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::paths;
 use common::console::Console;
 use common::sys::error::HostError;
 use common::sys::root::SystemRoot;
 use common::sys::{files, process, wait};
 use model::disk::VarError;
-use model::disk::encryption::{MAPPING_NAME, normalize_recovery_key, report_locked_var};
+use model::disk::encryption::{MAPPING_NAME, TPM_PROBLEM_FILE, normalize_recovery_key, report_locked_var};
 
 use crate::boot::initrd::question::ask_on_each_console;
 
@@ -47,7 +49,12 @@ pub(super) fn unlock_var(initrd: &SystemRoot, device: &str, mut note: impl FnMut
             let opened = written.and_then(|()| attach(device, KEY_FILE, "luks"));
             match &opened {
                 Ok(()) => note(&enrol_tpm(device).map_or_else(
-                    |error| format!("/var is open, but the next boot asks again: {error}"),
+                    |error| {
+                        let _ = files::create_directory(&initrd.path(paths::RUN), 0o755).and_then(|()| {
+                            files::write_volatile(&initrd.path(TPM_PROBLEM_FILE), error.to_string().as_bytes(), 0o644)
+                        });
+                        format!("/var is open, but the next boot asks again: {error}")
+                    },
                     |()| "/var is open, and this machine's TPM opens it from now on".to_owned(),
                 )),
                 Err(error) => note(&format!("this key does not open {device}: {error}")),
@@ -69,14 +76,23 @@ fn attach(device: &str, key_file: &str, options: &str) -> Result<(), HostError> 
     run("systemd-cryptsetup", &["attach", MAPPING_NAME, device, key_file, &format!("{options},headless=true,discard")])
 }
 
+/// The signature is for the kernel image and this word, once. A TPM that comes late gets it before its enrolment.
+fn measure_initrd() -> Result<(), HostError> {
+    static IS_MEASURED: AtomicBool = AtomicBool::new(false);
+    if !IS_MEASURED.load(Ordering::Relaxed) {
+        run("/usr/lib/systemd/systemd-pcrextend", &["enter-initrd"])?;
+        IS_MEASURED.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
 fn unlock_by_tpm(initrd: &SystemRoot, device: &str) -> Result<(), HostError> {
     if !files::exists(&initrd.path(SIGNATURE)) {
         return Err(HostError::unexpected("this kernel image has no signed policy"));
     }
     let has_tpm = || files::exists(&initrd.path("/dev/tpmrm0")).then_some(()).ok_or("the machine has none".to_owned());
     wait::wait_until("a TPM 2.0", TPM_TIMEOUT, Duration::from_millis(100), has_tpm)?;
-    // The signature is for the kernel image and this word.
-    run("/usr/lib/systemd/systemd-pcrextend", &["enter-initrd"])?;
+    measure_initrd()?;
     let options = format!("luks,tpm2-device=auto,tpm2-signature={SIGNATURE}");
     let open = || attach(device, "-", &options);
     wait::wait_until("the TPM", TPM_TIMEOUT, TPM_TIMEOUT / 4, open).map_err(|timeout| timeout.last_seen)
@@ -88,6 +104,7 @@ fn enrol_tpm(device: &str) -> Result<(), HostError> {
     if !["/dev/tpmrm0", PUBLIC_KEY].iter().all(|path| files::exists(std::path::Path::new(path))) {
         return Err(HostError::unexpected("the machine has no TPM 2.0, or the kernel image no signed policy"));
     }
+    measure_initrd()?;
     run("systemd-cryptenroll", &["--wipe-slot=tpm2", device])?;
     let [key, public_key] = [format!("--unlock-key-file={KEY_FILE}"), format!("--tpm2-public-key={PUBLIC_KEY}")];
     // With the signature, it tries whether the TPM gives the key back.

@@ -3,9 +3,12 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use base::token::NodeRole;
+use image_builder::command::run_command;
+use model::kubernetes::addons::storage::DISK_FOLDER;
 use serde_json::json;
 
 use super::super::storage::claim_volume;
@@ -41,11 +44,13 @@ pub(in crate::scenarios::upgrade) fn check_disks(env: &mut TestEnvironment) -> R
         cluster,
         &[
             ("a retirement names the volumes of other provisioners", &check_foreign_volume),
+            ("a full disk of volumes fails the status", &check_full_disk),
             ("a failed disk of volumes fails the status", &check_failed_volume_disk),
             ("a failed container disk cordons its node", &check_failed_container_disk),
             ("an enlarged disk grows, and a missing container disk fails the status", &check_growth),
             ("a revision that loses the disk of volumes is rolled back", &check_lost_disk),
             ("a damaged superblock is left alone, and the printed repair keeps the data", &check_damage),
+            ("damaged quotas are repaired, and the volume has its size again", &check_damaged_quotas),
             ("a dead node's disk is adopted on another node", &check_moved_disk),
         ],
     )
@@ -82,6 +87,13 @@ fn check_foreign_volume(cluster: &mut UpgradeCluster) -> Result<()> {
     let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "by-hand"}, "spec": spec});
     cluster.kubectl.apply(&volume.to_string())?;
     cluster.run_on_founder(&["node", "retire", WORKER], REFUSED, &["default/db", "by-hand"]).map(drop)
+}
+
+fn check_full_disk(cluster: &mut UpgradeCluster) -> Result<()> {
+    let file = format!("{DISK_FOLDER}/fill");
+    cluster.run_script(&format!("! fallocate --length 5G {file}"))?;
+    let named = cluster.run(&["status"], 1, &["FAIL volume-disk", "under 1%"]);
+    cluster.run_script(&format!("rm {file}")).and(named).map(drop)
 }
 
 fn check_failed_volume_disk(cluster: &mut UpgradeCluster) -> Result<()> {
@@ -136,12 +148,28 @@ fn check_damage(cluster: &mut UpgradeCluster) -> Result<()> {
         copy_disk(disk, &copy)?;
         Ok(File::options().write(true).open(disk)?.write_all_at(b"X", 1200)?)
     })?;
-    if let Err(error) = cluster.run(&["status"], 1, &["FAIL volume-disk", "e2fsck -y /dev/ubdc"]) {
+    if let Err(error) = cluster.run(&["status"], 1, &["FAIL volume-disk", "e2fsck -fy /dev/ubdc"]) {
         change_while_off(cluster, |disk| copy_disk(&copy, disk))?;
         return Err(error);
     }
+    repair_disk(cluster)
+}
+
+/// `e2fsck -p` calls this file system clean, and Linux refuses to mount it.
+fn check_damaged_quotas(cluster: &mut UpgradeCluster) -> Result<()> {
+    change_while_off(cluster, |disk| {
+        let script = "e2fsck -p \"$0\"; inode=$(dumpe2fs -h \"$0\" | sed -n 's/^Project quota inode: *//p'); \
+                      debugfs -w -R \"zap_block -f <$inode> 0\" \"$0\"";
+        run_command(Command::new("sh").args(["-c", script]).arg(disk), "damage the quotas")
+    })?;
+    let named = cluster.run(&["status"], 1, &["FAIL volume-disk", "e2fsck -fy /dev/ubdc"]);
+    repair_disk(cluster).and(named)?;
+    await_text(&cluster.kubectl, &["exec", NAME, "--", "df", "-m", "/data"], " 2048 ").map(drop)
+}
+
+fn repair_disk(cluster: &mut UpgradeCluster) -> Result<()> {
     // e2fsck(8): 1 says that errors were corrected.
-    run_script(&cluster.kubectl, WORKER, "e2fsck -y /dev/ubdc || test $? = 1")?;
+    run_script(&cluster.kubectl, WORKER, "e2fsck -fy /dev/ubdc || test $? = 1")?;
     change_while_off(cluster, |_| Ok(()))?;
     check_data(cluster)
 }
