@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::Read as _;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -195,8 +196,8 @@ fn can_grow(device: &Path, partition_length: u64) -> Result<bool, HostError> {
 
 /// Whether a partition begins with a LUKS header.
 pub fn is_encrypted(device: &Path) -> bool {
-    let mut start = vec![0; 32 << 10];
-    File::open(device).and_then(|file| file.read_exact_at(&mut start, 0)).is_ok() && has_luks_header(&start)
+    let mut start = Vec::new();
+    File::open(device).and_then(|file| file.take(32 << 10).read_to_end(&mut start)).is_ok() && has_luks_header(&start)
 }
 
 /// Returns the length of a block device in bytes.
