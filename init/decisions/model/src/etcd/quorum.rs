@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub fn advise_on_lost_quorum() -> Fix {
     Fix::new(
-        "switch on the other control planes, or let TCP 2379 and 2380 pass between them. If one of them \
+        "switch on the other control planes, or mend their network (TCP 2379 and 2380). If one of them \
          runs, see why its etcd does not: ",
     )
     .run_on("ADDRESS", "kubeboot status")
