@@ -74,8 +74,7 @@ fn check_forgotten_upgrade(cluster: &mut UpgradeCluster, release: &str) -> Resul
 
 fn check_feature_gates(cluster: &mut UpgradeCluster) -> Result<()> {
     let finish = ["upgrade", "finish", "--yes", "--wait"];
-    let output = cluster.run_on_founder(&finish, 1, &["refuses its feature gates", "PodLevelResources"])?;
-    println!("       {}", output.trim().replace('\n', "\n       "));
+    cluster.run_on_founder(&finish, 1, &["refuses its feature gates", "PodLevelResources"])?;
     check_versions(cluster, "37 as 36", "v1.36.")?;
     roll_out(cluster, "")?;
     cluster.run_on_founder(&["upgrade", "resume", "--wait"], 0, &["has ended"])?;

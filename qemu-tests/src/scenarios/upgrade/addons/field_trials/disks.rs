@@ -72,6 +72,14 @@ fn check_data(cluster: &UpgradeCluster) -> Result<()> {
     await_text(&cluster.kubectl, &["exec", NAME, "--", "cat", "/data/file"], "precious").map(drop)
 }
 
+/// Starts the pod anew on this node, and checks its data.
+fn replace_pod(cluster: &UpgradeCluster, node: &str) -> Result<()> {
+    cluster.kubectl.run(&["delete", "pod", NAME, "--force", "--ignore-not-found"])?;
+    let claim = json!({"persistentVolumeClaim": {"claimName": NAME}});
+    start_pod(&cluster.kubectl, &add_volume(build_pod(NAME, node, "exec sleep 86400"), claim))?;
+    check_data(cluster)
+}
+
 /// Lets ext4 find an error, as a failing disk would. It waits, because containerd needs its disk to end this command.
 fn break_disk(cluster: &UpgradeCluster, device: &str) -> Result<()> {
     let command = format!("sh -c 'echo trial >/sys/fs/ext4/{device}/trigger_fs_error'");
@@ -139,7 +147,8 @@ fn check_lost_disk(cluster: &mut UpgradeCluster) -> Result<()> {
         return change_while_off(cluster, |_| Ok(())).and(Err(error));
     }
     cluster.await_reboot()?;
-    check_data(cluster)
+    // The orderly shutdown has ended the pod, which has no controller.
+    replace_pod(cluster, WORKER)
 }
 
 fn check_damage(cluster: &mut UpgradeCluster) -> Result<()> {
@@ -189,8 +198,5 @@ fn check_moved_disk(cluster: &mut UpgradeCluster) -> Result<()> {
     let status = cluster.client.build_command(0, &cluster.key, &["status", "--cluster"]).output()?;
     check_contains(&String::from_utf8_lossy(&status.stdout), &[&fix.join(" ")])?;
     cluster.client.run_ok(&cluster.key, &fix)?;
-    cluster.kubectl.run(&["delete", "pod", NAME, "--force", "--ignore-not-found"])?;
-    let claim = json!({"persistentVolumeClaim": {"claimName": NAME}});
-    start_pod(&cluster.kubectl, &add_volume(build_pod(NAME, FOUNDER, "exec sleep 86400"), claim))?;
-    check_data(cluster)
+    replace_pod(cluster, FOUNDER)
 }
