@@ -2,6 +2,11 @@
 
 use crate::disk::var_error::VarError;
 
+/// The request to debugfs after a repair that has failed. If a file system with quotas was not unmounted, e2fsck 1.47
+/// first looks for deleted files that were still open, and gives up there at a damaged bitmap. Its later passes free
+/// those files too, or put them into `lost+found`.
+pub const FORGET_ORPHANS: &str = "feature -orphan_present";
+
 /// Returns e2fsck's flags as requested on the kernel command line (`fsck.mode=`, `fsck.repair=`;
 /// systemd-fsck@.service(8)), or `None` if the check is disabled. By default, e2fsck makes only the repairs that need
 /// no decision, and checks thoroughly only if the file system was not cleanly unmounted.

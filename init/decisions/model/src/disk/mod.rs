@@ -8,7 +8,7 @@ pub mod gpt;
 mod var_error;
 pub mod volumes;
 
-pub use fsck::{FsckOutcome, choose_fsck_flags, evaluate_fsck};
+pub use fsck::{FORGET_ORPHANS, FsckOutcome, choose_fsck_flags, evaluate_fsck};
 pub use var_error::VarError;
 
 /// The GPT label of the partition for `/var`. `units/repart.d/30-var.conf` creates it at the first boot.

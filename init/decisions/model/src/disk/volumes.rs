@@ -5,7 +5,7 @@ use base::fix::{Fix, Problem};
 use base::paths;
 use configuration::settings::Settings;
 
-use crate::disk::ext4;
+use crate::disk::{FORGET_ORPHANS, ext4};
 use crate::kubernetes::addons::storage::DISK_FOLDER;
 
 /// The label of the file system of `storage.disk`.
@@ -84,7 +84,8 @@ impl DiskPurpose {
             DiskFault::Failed(_) => name_another("check the disk and its cable"),
             DiskFault::Damaged(_) => Fix::new(format!(
                 "copy the disk if you can, because a repair deletes what is beyond repair. Then run `chroot /host \
-                 e2fsck -fy {disk}` in a debug pod (docs/debugging.md), and restart the machine. To see the disks: "
+                 e2fsck -fy {disk}` in a debug pod (docs/debugging.md). If that fails, run `chroot /host debugfs -n -w \
+                 -R '{FORGET_ORPHANS}' {disk}`, and e2fsck again. Then restart the machine. To see the disks: "
             )),
         };
         Problem::new(finding, fix.run_here("kubeboot inspect disks"))

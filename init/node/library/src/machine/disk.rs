@@ -14,7 +14,9 @@ use common::sys::root::SystemRoot;
 use common::sys::{files, process};
 use model::disk::encryption::has_luks_header;
 use model::disk::gpt::{self, GptPartition};
-use model::disk::{Disk, ESP_LABEL, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4};
+use model::disk::{
+    Disk, ESP_LABEL, FORGET_ORPHANS, FsckOutcome, Partition, VarError, choose_fsck_flags, evaluate_fsck, ext4,
+};
 use model::facts::DiskSpace;
 use rustix::fs::{major, minor};
 
@@ -171,15 +173,24 @@ pub fn read_command_line(root: &SystemRoot) -> String {
 pub fn check_file_system(device: &Path, command_line: &str) -> Result<FsckOutcome, VarError> {
     let Some(flags) = choose_fsck_flags(command_line) else { return Ok(FsckOutcome::Passed) };
     let name = device.to_string_lossy();
-    let mut arguments = flags;
-    arguments.push(&name);
-    let result = match process::capture_output("e2fsck", &arguments, FSCK_TIMEOUT) {
+    let outcome = run_fsck(&name, &flags);
+    if !flags.contains(&"-y") || matches!(outcome, Ok(FsckOutcome::Passed)) {
+        return outcome;
+    }
+    match process::run_program("debugfs", &["-n", "-w", "-R", FORGET_ORPHANS, &name], FSCK_TIMEOUT) {
+        Ok(_) => run_fsck(&name, &["-y", "-f"]),
+        Err(_) => outcome,
+    }
+}
+
+fn run_fsck(name: &str, flags: &[&str]) -> Result<FsckOutcome, VarError> {
+    let result = match process::capture_output("e2fsck", &[flags, &[name]].concat(), FSCK_TIMEOUT) {
         Ok(result) => result,
         Err(failure) => return Ok(FsckOutcome::NotChecked(failure.to_string())),
     };
     let fsck_output = format!("{}{}", result.stdout, result.stderr);
     print!("{fsck_output}");
-    evaluate_fsck(&name, result.status.code(), &fsck_output)
+    evaluate_fsck(name, result.status.code(), &fsck_output)
 }
 
 /// Returns whether the ext4 file system on `device` is shorter than its partition, which has `partition_length`

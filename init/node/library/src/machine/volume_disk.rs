@@ -202,7 +202,31 @@ pub fn find_failure(root: &SystemRoot, purpose: DiskPurpose) -> Option<String> {
 mod real {
     use std::os::unix::fs::FileExt as _;
 
+    use model::disk::FsckOutcome;
+
     use crate::machine::volume_disk::*;
+
+    #[test]
+    #[ignore = "needs e2fsprogs"]
+    fn damaged_bitmap_is_repaired_after_a_power_cut() {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        disk.as_file().set_len(64 << 20).unwrap();
+        let run = |program: &str, arguments: &[&str]| {
+            let arguments = [arguments, &[disk.path().to_str().unwrap()]].concat();
+            process::run_program(program, &arguments, PROGRAM_TIMEOUT).unwrap()
+        };
+        run("mkfs.ext4", &["-q", "-I", "256", "-O", "quota,project,orphan_file", "-E", "quotatype=prjquota"]);
+        for request in ["mkdir precious", "feature orphan_present"] {
+            run("debugfs", &["-w", "-R", request]);
+        }
+        let layout = run("dumpe2fs", &[]);
+        let bitmap = layout.split("Inode bitmap at ").nth(1).unwrap().split(' ').next().unwrap();
+        run("debugfs", &["-w", "-R", &format!("zap_block -o 100 -l 1 -p 1 {bitmap}")]);
+        assert!(host_disk::check_file_system(disk.path(), "").is_err());
+        assert_eq!(host_disk::check_file_system(disk.path(), "fsck.repair=yes").unwrap(), FsckOutcome::Passed);
+        run("e2fsck", &["-fn"]);
+        assert!(run("debugfs", &["-R", "ls"]).contains("precious"));
+    }
 
     #[test]
     #[ignore = "needs e2fsprogs"]
@@ -220,7 +244,8 @@ mod real {
         // One byte of the superblock, and one of its magic number.
         for offset in [1200, 1080] {
             file.write_all_at(b"X", offset).unwrap();
-            assert!(matches!(prepare(), Err(DiskFault::Damaged(_))), "{offset}");
+            // An older blkid than the image's ignores the checksum. Then only the mount finds the damage.
+            assert!(matches!((offset, prepare()), (_, Err(DiskFault::Damaged(_))) | (1200, Ok(()))), "{offset}");
             run("e2fsck", &["-y"]);
             prepare().unwrap();
             assert!(run("debugfs", &["-R", "ls"]).contains("precious"), "{offset}");

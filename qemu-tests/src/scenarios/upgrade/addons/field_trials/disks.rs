@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use base::token::NodeRole;
 use image_builder::command::run_command;
+use model::disk::FORGET_ORPHANS;
 use model::kubernetes::addons::storage::DISK_FOLDER;
 use serde_json::json;
 
@@ -178,7 +179,9 @@ fn check_damaged_quotas(cluster: &mut UpgradeCluster) -> Result<()> {
 
 fn repair_disk(cluster: &mut UpgradeCluster) -> Result<()> {
     // e2fsck(8): 1 says that errors were corrected.
-    run_script(&cluster.kubectl, WORKER, "e2fsck -fy /dev/ubdc || test $? = 1")?;
+    let repair = "e2fsck -fy /dev/ubdc || test $? = 1";
+    let script = format!("{repair} || {{ debugfs -n -w -R '{FORGET_ORPHANS}' /dev/ubdc; {repair}; }}");
+    run_script(&cluster.kubectl, WORKER, &script)?;
     change_while_off(cluster, |_| Ok(()))?;
     check_data(cluster)
 }
