@@ -37,7 +37,7 @@ fn check_mtu(cluster: &mut UpgradeCluster) -> Result<()> {
     let pod = cluster.kubectl.exec("web", &["cat", "/sys/class/net/eth0/mtu"])?;
     let tunnel = run_script(&cluster.kubectl, WORKER, "cat /sys/class/net/flannel-wg/mtu")?;
     ensure!(pod.trim() == tunnel.trim(), "a pod has the MTU {pod}, and the tunnel {tunnel}");
-    Ok(())
+    cluster.kubectl.run(&["delete", "pod", "web", "--wait=false"]).map(drop)
 }
 
 fn check_own_pool(cluster: &mut UpgradeCluster) -> Result<()> {
