@@ -120,7 +120,8 @@ fn check_repair(env: &mut TestEnvironment, disk: &Path) -> Result<()> {
     let mut machine = env.start_machine(spec)?;
     machine.console().wait_for_text("type repair: ", OUTPUT_TIMEOUT)?;
     machine.type_line("repair")?;
-    await_configured(&*machine)?;
+    // The error from before the repair would end `await_configured`.
+    machine.report().wait_for_text("\"configured\"", OUTPUT_TIMEOUT)?;
     machine.cut_power()
 }
 

@@ -50,7 +50,7 @@ pub enum RemoteCommand {
     Admin(admin::Args),
     /// Show the log of a unit, a static pod, an add-on or the kernel
     Logs(logs::Args),
-    /// Show a machine's processes, addresses, routes and disks
+    /// Show a machine's processes, load, addresses, routes and disks
     Inspect(inspect::Args),
     /// Collect what is needed to find a fault, without secrets
     SupportBundle(support_bundle::Args),

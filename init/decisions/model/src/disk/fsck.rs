@@ -63,9 +63,10 @@ pub fn evaluate_fsck(device: &str, code: Option<i32>, output: &str) -> Result<Fs
 
 /// Returns the last lines of e2fsck's output, which say why it stopped.
 fn last_lines(output: &str) -> String {
-    const MAX_LINES: usize = 3;
+    // Before its reason for a bad superblock, it prints general advice.
+    let max_lines = if output.contains("e2fsck -b 32768 <device>") { 1 } else { 3 };
     let lines: Vec<&str> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    match &lines[lines.len().saturating_sub(MAX_LINES)..] {
+    match &lines[lines.len().saturating_sub(max_lines)..] {
         [] => "it printed nothing".to_owned(),
         lines => lines.join("; "),
     }
@@ -113,5 +114,7 @@ mod tests {
             );
         }
         assert!(matches!(evaluate_fsck("vda6", None, output), Ok(FsckOutcome::NotChecked(_))));
+        let advice = " or\n    e2fsck -b 32768 <device>\n\ne2fsck: Bad magic number\n";
+        assert_eq!(last_lines(advice), "e2fsck: Bad magic number");
     }
 }
