@@ -31,10 +31,10 @@ pub(super) fn run_checks(
 ) -> Vec<HealthCheckResult> {
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
     let lost = node.addresses().into_iter().find(|address| !tcp::has_address(*address));
-    let tpm_problem = std::fs::read_to_string(root.path(TPM_PROBLEM_FILE));
+    let tpm_problem = files::read_optional(&root.path(TPM_PROBLEM_FILE)).ok().flatten();
     let results = [
         name_outcome(CheckId::Disk, measure_disk_space(root).ok().map(|it| upkeep::check_disk(it, is_control_plane))),
-        name_outcome(CheckId::Tpm, tpm_problem.ok().map(|reason| Err(explain_missing_tpm(&reason)))),
+        name_outcome(CheckId::Tpm, tpm_problem.map(|it| Err(explain_missing_tpm(&String::from_utf8_lossy(&it))))),
         name_outcome(CheckId::EtcdSpace, is_control_plane.then(|| check_etcd(root, this_node, status)).flatten()),
         name_outcome(CheckId::Authorities, upkeep::check_authorities(&status.certificates, status.now)),
         name_outcome(
