@@ -12,14 +12,16 @@ use base::records::ClusterRecord;
 use base::timeline::StepOutcome;
 use base::token::compute_fingerprint;
 use common::sys::error::{Context, HostError};
+use common::sys::root::SystemRoot;
 use common::sys::{files, systemd, wait};
 use coordination::rollout::report::StepProgress;
 use model::key_ring::{KeyPosition, KeyRing, KeyStage, Replacement};
+use model::kubernetes::render_agent_files;
 use model::kubernetes::static_pods::POD_NAMES;
 use model::plan::joined_node_spec::WORKER_AUTHORITIES;
 use model::upgrade::trial::TrialOutcome;
 use node::state::{ThisNode, admin_cache, key_ring, node_files, revision};
-use node::upgrade::processes::{list_release_processes, stop_static_pods};
+use node::upgrade::processes::stop_static_pods;
 use node::upgrade::trial::await_spare_vote;
 use node::{etcd, renewal};
 use tracing::warn;
@@ -40,6 +42,23 @@ enum Before {
     ControlPlane(KeyStage),
     /// The files that a grant replaces, and their contents if they exist.
     Worker(Vec<(&'static str, Option<Zeroizing<Vec<u8>>>)>),
+}
+
+/// Writes the manifests, and stops the static pods whose manifest has changed. Returns their names.
+fn replace_static_pods(root: &SystemRoot, this_node: &ThisNode) -> Result<Vec<&'static str>, HostError> {
+    let mut changed = renewal::write_static_pod_manifests(root, this_node)?;
+    let deferred = render_agent_files(&renewal::build_render_context(root, this_node));
+    // The agent writes these again as after a boot, and gives up their leaders' leases, which would last 40 s more.
+    if deferred.iter().any(|it| changed.contains(&it.path)) {
+        for manifest in deferred {
+            files::remove_file(&root.path(&manifest.path)).context(&manifest.path)?;
+            changed.push(manifest.path);
+        }
+    }
+    let has_changed = |name: &&str| changed.iter().any(|path| path.ends_with(&format!("/{name}.yaml")));
+    let pods: Vec<&str> = POD_NAMES.into_iter().filter(has_changed).collect();
+    stop_static_pods(root, &pods)?;
+    Ok(pods)
 }
 
 impl Change<'_> {
@@ -165,35 +184,21 @@ impl Change<'_> {
     /// `is_return` says that the control plane may be broken.
     fn restart_programs(&self, restarts: &BTreeSet<&str>, is_return: bool) -> Result<Vec<&'static str>, HostError> {
         let (root, this_node) = (self.root, &ThisNode::load(self.root)?);
-        let select_pods = |paths: Vec<String>| -> Vec<&'static str> {
-            POD_NAMES
-                .into_iter()
-                .filter(|name| paths.iter().any(|path| path.ends_with(&format!("/{name}.yaml"))))
-                .collect()
-        };
         let mut pods = Vec::new();
-        // A kubelet replaces a static pod by itself, but only if it has reached an API server since its start.
-        if this_node.is_control_plane() && (is_return || !this_node.is_api_ready(root)) {
+        if this_node.is_control_plane() {
+            let awaits_api = !is_return && this_node.is_api_ready(root);
+            // A kubelet would stop etcd together with the API server, which then hangs until it is killed. And it stops
+            // no pod until it has reached an API server.
             systemd::stop_units(&["kubelet"], RESTART_TIMEOUT)?;
-            let stopped = renewal::write_static_pod_manifests(root, this_node).map(select_pods).and_then(|changed| {
-                pods = changed;
-                Ok(stop_static_pods(root, &pods)?)
-            });
+            let replaced = replace_static_pods(root, this_node);
             systemd::restart_units(&["kubelet"], Some(RESTART_TIMEOUT))?;
-            stopped?;
-        } else if this_node.is_control_plane() {
-            let processes = list_release_processes(root);
-            pods = select_pods(renewal::write_boot_manifests(root, this_node)?);
-            let timeout = Duration::from_secs(self.request.options.timeout.into());
-            wait::wait_until("the API server to restart", timeout, POLL_INTERVAL, || {
-                let now = list_release_processes(root);
-                let mut checks = pods.iter().map(|pod| (pod, self.system.check_restart(pod, [&processes, &now])));
-                match checks.find(|(_, check)| !check.pass) {
-                    Some((pod, check)) => Err(format!("{pod}: {}", check.observed)),
-                    None => this_node.is_api_ready(root).then_some(()).ok_or("it is not ready".to_owned()),
-                }
-            })?;
-            pods.extend(select_pods(renewal::write_static_pod_manifests(root, this_node)?));
+            pods = replaced?;
+            if awaits_api {
+                let timeout = Duration::from_secs(self.request.options.timeout.into());
+                wait::wait_until("the API server to restart", timeout, POLL_INTERVAL, || {
+                    this_node.is_api_ready(root).then_some(()).ok_or("it is not ready".to_owned())
+                })?;
+            }
         }
         for unit in UNITS.into_iter().filter(|unit| restarts.contains(unit)) {
             systemd::restart_unit_if_running(unit).context(format!("{unit} does not start"))?;
