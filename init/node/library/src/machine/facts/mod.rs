@@ -37,10 +37,14 @@ pub enum LatencyProbe {
 
 /// Gathers the facts of this machine. It never fails: a fact that can't be read contains the reason.
 pub fn gather_facts_with(root: &SystemRoot, probe: LatencyProbe) -> Facts {
-    gather_facts_from(root, probe, network::list_ipv4_addresses())
+    gather_facts_from(root, probe, network::list_ipv4_addresses)
 }
 
-fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Addresses, HostError>) -> Facts {
+fn gather_facts_from(
+    root: &SystemRoot,
+    probe: LatencyProbe,
+    list_ipv4: impl FnOnce() -> Result<Ipv4Addresses, HostError>,
+) -> Facts {
     let belongs_to_cluster = plan::control_plane_spec::BOOTSTRAP_MARKERS.iter().any(|path| root.path(path).exists());
     let mounts = read_text(root, "/proc/self/mountinfo").into();
     Facts {
@@ -64,7 +68,7 @@ fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Ad
         dmi: read_dmi(root),
         has_u_boot: crate::machine::has_u_boot(root),
         container: detect_container(root),
-        network: network::gather_network(root, ipv4).into(),
+        network: network::gather_network(root, list_ipv4).into(),
         name_servers: list_name_servers(root),
         listening_sockets: sockets::list_listening_sockets(root).into(),
         release_mount: release_mount::inspect_release_mount(root, &mounts),
@@ -76,7 +80,7 @@ fn gather_facts_from(root: &SystemRoot, probe: LatencyProbe, ipv4: Result<Ipv4Ad
 /// # Errors
 /// Why they can't be read.
 pub fn read_network(root: &SystemRoot) -> Result<Network, HostError> {
-    network::gather_network(root, network::list_ipv4_addresses())
+    network::gather_network(root, network::list_ipv4_addresses)
 }
 
 /// Waits until this machine has the address that its node will use, and no reason is left to wait longer. It

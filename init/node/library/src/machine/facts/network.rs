@@ -26,11 +26,17 @@ pub(super) fn list_ipv4_addresses() -> Result<Ipv4Addresses, HostError> {
 }
 
 /// Combines addresses, interfaces and routes.
-pub(super) fn gather_network(root: &SystemRoot, ipv4: Result<Ipv4Addresses, HostError>) -> Result<Network, HostError> {
+pub(super) fn gather_network(
+    root: &SystemRoot,
+    list_ipv4: impl FnOnce() -> Result<Ipv4Addresses, HostError>,
+) -> Result<Network, HostError> {
+    // The links come first: only an address that is read after its link was configured is from that configuration.
+    let list_names = || list_file_names(&root.path("/sys/class/net"));
+    let links = list_names().iter().filter_map(|name| read_networkd_link(root, name)).collect();
     // A kernel without IPv6 has neither of these files.
     let ipv6 = procfs::parse_ipv6_addresses(&read_text_or_empty(root, "/proc/net/if_inet6"));
     let routes_ipv6 = procfs::parse_ipv6_routes(&read_text_or_empty(root, "/proc/net/ipv6_route"));
-    let addresses: Vec<(String, InterfaceAddress)> = ipv4?.into_iter().chain(ipv6).collect();
+    let addresses: Vec<(String, InterfaceAddress)> = list_ipv4()?.into_iter().chain(ipv6).collect();
     let interface = |name: String| {
         let read_field = |field: &str| read_interface_field(root, &name, field);
         let (mtu, mac) = (read_field("mtu").parse().unwrap_or_default(), read_field("address"));
@@ -44,9 +50,7 @@ pub(super) fn gather_network(root: &SystemRoot, ipv4: Result<Ipv4Addresses, Host
     let matters = |name: &String| {
         addresses.iter().any(|(owner, _)| owner == name) || routes.iter().any(|route| route.interface == *name)
     };
-    let names = list_file_names(&root.path("/sys/class/net"));
-    let links = names.iter().filter_map(|name| read_networkd_link(root, name)).collect();
-    let interfaces = names.into_iter().filter(matters).map(interface).collect();
+    let interfaces = list_names().into_iter().filter(matters).map(interface).collect();
     Ok(Network { interfaces, routes, links })
 }
 

@@ -76,7 +76,7 @@ impl FakeMachine {
         let address = |ip: [u8; 4], prefix| InterfaceAddress { ip: IpAddr::V4(ip.into()), prefix };
         let ipv4 =
             vec![("lo".to_owned(), address([127, 0, 0, 1], 8)), ("eth0".to_owned(), address([10, 0, 2, 15], 24))];
-        gather_facts_from(&self.root(), LatencyProbe::NewNodesOnly, Ok(ipv4))
+        gather_facts_from(&self.root(), LatencyProbe::NewNodesOnly, || Ok(ipv4))
     }
 }
 
@@ -195,7 +195,7 @@ fn node_that_boots_again_skips_the_latency_probe() {
     assert!(facts.belongs_to_cluster);
     assert_eq!(facts.pinned.map(|pinned| pinned.name).as_deref(), Some("node-p"));
     assert_eq!(facts.write_latency, None);
-    let always = gather_facts_from(&machine.root(), LatencyProbe::Always, Ok(vec![]));
+    let always = gather_facts_from(&machine.root(), LatencyProbe::Always, || Ok(vec![]));
     assert!(matches!(always.write_latency, Some(Fact::Known(_))));
 }
 
@@ -217,11 +217,9 @@ fn each_kind_of_container_is_detected() {
 #[test]
 fn missing_files_make_single_facts_unknown() {
     let folder = tempfile::tempdir().expect("a folder");
-    let facts = gather_facts_from(
-        &SystemRoot::at(folder.path()),
-        LatencyProbe::NewNodesOnly,
-        Err(HostError::unexpected("no addresses")),
-    );
+    let facts = gather_facts_from(&SystemRoot::at(folder.path()), LatencyProbe::NewNodesOnly, || {
+        Err(HostError::unexpected("no addresses"))
+    });
     let unknown = [
         facts.memory.known().is_none(),
         facts.cpus.known().is_none(),
@@ -240,7 +238,7 @@ fn missing_files_make_single_facts_unknown() {
 
 #[test]
 fn facts_of_the_machine_that_runs_the_tests_are_known() {
-    let facts = gather_facts_from(&SystemRoot::host(), LatencyProbe::NewNodesOnly, network::list_ipv4_addresses());
+    let facts = gather_facts_from(&SystemRoot::host(), LatencyProbe::NewNodesOnly, network::list_ipv4_addresses);
     assert!(facts.memory.known().is_some_and(|bytes| *bytes > 64 << 20), "{:?}", facts.memory);
     assert!(facts.cpus.known().is_some_and(|count| *count >= 1), "{:?}", facts.cpus);
     assert!(facts.var.known().is_some(), "{:?}", facts.var);
@@ -261,7 +259,7 @@ fn socket_of_this_process_is_listed_with_its_owner() {
         panic!("expected one of the node's ports to be free on this machine");
     };
     let port = listener.local_addr().expect("an address").port();
-    let facts = gather_facts_from(&SystemRoot::host(), LatencyProbe::NewNodesOnly, network::list_ipv4_addresses());
+    let facts = gather_facts_from(&SystemRoot::host(), LatencyProbe::NewNodesOnly, network::list_ipv4_addresses);
     let sockets = facts.listening_sockets.known().expect("a list");
     let own = |socket: &&model::facts::ListeningSocket| {
         socket.port == port && socket.owner.as_ref().is_some_and(|owner| owner.pid == std::process::id())
@@ -320,6 +318,20 @@ fn address_that_a_network_config_will_replace_is_not_taken() {
     });
     assert_eq!(address.map(|address| address.interface).as_deref(), Ok("eth0"));
     assert_eq!(reads, 3);
+}
+
+/// Otherwise the address from DHCP would pass for the one that the network-config has set since.
+#[test]
+fn link_counts_as_configured_only_if_it_was_before_its_addresses_were_read() {
+    let machine = FakeMachine::new();
+    machine.write_file("/sys/class/net/eth0/ifindex", "2\n");
+    let write_state = |state: &str| machine.write_file("/run/systemd/netif/links/2", &format!("ADMIN_STATE={state}\n"));
+    write_state("configuring");
+    let facts = gather_facts_from(&machine.root(), LatencyProbe::NewNodesOnly, || {
+        write_state("configured");
+        Ok(Vec::new())
+    });
+    assert_eq!(facts.network.known().unwrap().links[0].state, "configuring");
 }
 
 /// The configuration names `eth0`, but the interface is `enp0s4`. Otherwise the address from DHCP would be pinned
