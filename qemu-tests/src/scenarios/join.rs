@@ -473,7 +473,11 @@ fn check_certificate_renewal(kubectl: &Kubectl) -> Result<()> {
     })?;
     advance_clocks("+3 days")?;
     for node in nodes {
-        let now = run(node, &["date", "--utc", "+%Y-%m-%dT%H:%M:%S"])?;
+        // A kubelet that still uses its expired certificate is restarted, and runs no command meanwhile.
+        let now = await_condition("the node's time", || match run(node, &["date", "--utc", "+%Y-%m-%dT%H:%M:%S"]) {
+            Ok(now) => PollOutcome::Met(now),
+            Err(error) => PollOutcome::Pending(format!("{error:#}")),
+        })?;
         let query = [&GET_NODE_LEASE[..], &[node, "--output=jsonpath={.spec.renewTime}"]].concat();
         kubectl.wait_for_output(
             &format!("the kubelet of {node} to renew its lease"),

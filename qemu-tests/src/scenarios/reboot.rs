@@ -1,4 +1,4 @@
-//! Reboots of a configured machine. Of kubeboot's files, they change only the boot counter and the mesh's state.
+//! Reboots of a configured machine. Of kubeboot's files, they change only the boot counter and what the agent learns.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -112,6 +112,9 @@ fn read_state_digests(disk: &Path) -> Result<FileDigests> {
     // The mesh counts its starts and stores what it learns. The agent changes these files, not the boot.
     let (counter, mesh) = (relative(paths::BOOT_COUNT)?, relative(paths::MESH_STATE)?);
     state.retain(|path, _| Path::new(path) != counter && !Path::new(path).starts_with(mesh));
+    // The agent's copy of the records has the token that the console shows at each boot.
+    let records = relative(paths::KNOWN_RECORDS)?;
+    state.retain(|path, _| Path::new(path) != records);
     Ok(state)
 }
 
