@@ -1,3 +1,3 @@
 module kubeboot/upstream-schema
 
-go 1.26.0
+go 1.27.0

@@ -1,7 +1,7 @@
 // The programs of the add-ons. The path is below MetalLB's, because its two programs import its internal packages.
 module go.universe.tf/metallb/kubeboot-addons
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/containerd/nri v0.12.3
@@ -170,3 +170,5 @@ tool (
 	go.universe.tf/metallb/controller
 	go.universe.tf/metallb/speaker
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // age encrypts backups for the ssh keys of admins.
 module kubeboot/components/age
 
-go 1.26.0
+go 1.27.0
 
 tool filippo.io/age/cmd/age
 
@@ -14,3 +14,5 @@ require (
 	golang.org/x/sys v0.47.0 // indirect
 	golang.org/x/term v0.45.0 // indirect
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // The CNI plugins 1.9.1 that the node's network uses, and those for the further networks of a pod.
 module kubeboot/components/cni
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/alexflint/go-filemutex v1.3.0 // indirect
@@ -28,3 +28,5 @@ tool (
 	github.com/containernetworking/plugins/plugins/meta/portmap
 	github.com/containernetworking/plugins/plugins/meta/tuning
 )
+
+godebug default=go1.26

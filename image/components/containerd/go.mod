@@ -1,7 +1,7 @@
 // containerd 2.4.2: the daemon with the plugins that a Kubernetes node needs, and its client ctr, in one binary.
 module kubeboot/components/containerd
 
-go 1.26.6
+go 1.27.0
 
 require (
 	github.com/containerd/containerd/api v1.12.0
@@ -132,3 +132,5 @@ require (
 	tags.cncf.io/container-device-interface v1.1.1 // indirect
 	tags.cncf.io/container-device-interface/specs-go v1.1.1 // indirect
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // CoreDNS 1.15.0 with the plugins that a cluster needs.
 module kubeboot/components/coredns
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/coredns/caddy v1.1.4
@@ -106,3 +106,5 @@ exclude (
 	golang.org/x/sys v0.49.0
 	golang.org/x/time v0.16.0
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // AWS's own mock of its metadata service. Only tests use it.
 module kubeboot/components/ec2-metadata-mock
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/aws/amazon-ec2-metadata-mock/cmd/ec2-metadata-mock
 
@@ -30,3 +30,5 @@ require (
 	gopkg.in/ini.v1 v1.67.0 // indirect
 	gopkg.in/yaml.v3 v3.0.1 // indirect
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // etcd 3.6.16: the server, its client and its tool for snapshots, in one binary.
 module kubeboot/components/etcd
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/spf13/cobra v1.10.2
@@ -83,3 +83,5 @@ require (
 	sigs.k8s.io/json v0.0.0-20211020170558-c049b76a60c6 // indirect
 	sigs.k8s.io/yaml v1.4.0 // indirect
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // A small flanneld on flannel 0.28.10's packages.
 module kubeboot/components/flannel
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/coreos/go-systemd/v22 v22.7.0
@@ -85,3 +85,5 @@ require (
 	sigs.k8s.io/structured-merge-diff/v6 v6.4.2 // indirect
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
+
+godebug default=go1.26

@@ -1,7 +1,7 @@
 // NVIDIA's container toolkit, which Debian lacks. Only images that are built with --nvidia have it.
 module kubeboot/components/nvidia
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/NVIDIA/nvidia-container-toolkit/cmd/nvidia-cdi-hook
@@ -35,3 +35,5 @@ require (
 	tags.cncf.io/container-device-interface v1.1.1 // indirect
 	tags.cncf.io/container-device-interface/specs-go v1.1.1 // indirect
 )
+
+godebug default=go1.26

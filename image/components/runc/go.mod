@@ -1,7 +1,7 @@
 // runc 1.5.2, static, with seccomp (cgo, libseccomp of the build machine).
 module kubeboot/components/runc
 
-go 1.26.0
+go 1.27.0
 
 require (
 	cyphar.com/go-pathrs v0.2.6 // indirect
@@ -34,3 +34,5 @@ require (
 )
 
 tool github.com/opencontainers/runc
+
+godebug default=go1.26

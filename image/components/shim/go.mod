@@ -1,7 +1,7 @@
 // The shim of containerd 2.4.2, a binary of its own: it starts for every pod and initialises every registered plugin.
 module kubeboot/components/shim
 
-go 1.26.6
+go 1.27.0
 
 require (
 	github.com/Microsoft/go-winio v0.6.3-0.20251027160822-ad3df93bed29 // indirect
@@ -60,3 +60,5 @@ require (
 )
 
 tool github.com/containerd/containerd/v2/cmd/containerd-shim-runc-v2
+
+godebug default=go1.26
