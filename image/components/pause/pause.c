@@ -2,26 +2,20 @@
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-static void stop(int signal_number) {
-	(void)signal_number;
+static void stop(int) {
 	_exit(EXIT_SUCCESS);
 }
 
-static void reap(int signal_number) {
-	(void)signal_number;
+static void reap(int) {
 	while (waitpid(-1, NULL, WNOHANG) > 0) {
 	}
 }
 
 static int on(int signal_number, void (*handler)(int), int flags) {
-	struct sigaction action;
-	memset(&action, 0, sizeof(action));
-	action.sa_handler = handler;
-	action.sa_flags = flags;
+	const struct sigaction action = {.sa_handler = handler, .sa_flags = flags};
 	return sigaction(signal_number, &action, NULL);
 }
 

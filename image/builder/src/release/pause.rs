@@ -52,7 +52,8 @@ pub fn build_pause(cache: &Cache, architecture: Architecture, rebuild: bool) -> 
 
 fn compile_pause(toolchain: &Toolchain, source: &Path, output: &Path) -> Result<()> {
     let mut gcc = toolchain.gcc();
-    gcc.args(["-Os", "-Wall", "-Wextra", "-Werror", "-static", "-s", "-Wl,--build-id=none", "-o"])
+    // C23, by the name that the gcc of Debian 12 and Ubuntu 24.04 knows too.
+    gcc.args(["-std=gnu2x", "-Os", "-Wall", "-Wextra", "-Werror", "-static", "-s", "-Wl,--build-id=none", "-o"])
         .arg(output)
         .arg(source);
     command::run_command(&mut gcc, "compile pause")
