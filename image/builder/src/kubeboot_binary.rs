@@ -194,6 +194,10 @@ fn build_cargo_command(toolchain: &Toolchain, target: &Path, subcommand: &str) -
     let mut cargo = toolchain.cargo()?;
     // Without a target, cargo would use the flags for build scripts too.
     cargo.args([subcommand, "--quiet", "--release", "--target", &name_rust_target(toolchain.architecture())]);
+    if !toolchain.is_native() && subcommand != "clean" {
+        // Debian's Rust, which stands in if rustup's lacks the target, is a version or two behind.
+        cargo.arg("--ignore-rust-version");
+    }
     cargo.env("CARGO_TARGET_DIR", target).env("RUSTFLAGS", build_rust_flags()).env_remove("CARGO_ENCODED_RUSTFLAGS");
     Ok(cargo)
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base::hex::encode_hex;
 use base64::Engine as _;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -103,7 +104,7 @@ impl SecureBootKey {
         Ok(Self {
             key: key.to_owned(),
             certificate: certificate.to_owned(),
-            fingerprint: format!("{:x}", Sha256::digest(der)),
+            fingerprint: encode_hex(&Sha256::digest(der)),
             enrolment: Enrolment::default(),
         })
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base::release::signature::{KeyId, PublicSigningKey, decode_plain_secret_key};
-use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
+use minisign::{KeyAlgorithm, KeyPair, PublicKey, SecretKey, SecretKeyBox};
 use zeroize::Zeroizing;
 
 use crate::cache::Cache;
@@ -219,8 +219,8 @@ impl SigningKeyStore {
     }
 
     fn generate(&self, name: SigningKeyName) -> Result<()> {
-        let pair =
-            KeyPair::generate_unencrypted_keypair().map_err(|error| anyhow!("Cannot create a signing key: {error}"))?;
+        let pair = KeyPair::generate_unencrypted_keypair(KeyAlgorithm::Ed25519)
+            .map_err(|error| anyhow!("Cannot create a signing key: {error}"))?;
         let text = pair
             .sk
             .to_box(Some("kubeboot development key"))
@@ -234,12 +234,19 @@ impl SigningKeyStore {
             fs::read_to_string(&path).map(Zeroizing::new).with_context(|| format!("Cannot read {}", path.display()))?;
         let plain = decode_plain_secret_key(&text).map(|bytes| SecretKey::from_bytes(&bytes));
         let open = || SecretKeyBox::from_string(&text).and_then(SecretKeyBox::into_unencrypted_secret_key);
-        plain.unwrap_or_else(open).map_err(|error| {
+        let secret = plain.unwrap_or_else(open).map_err(|error| {
             anyhow!(
                 "{} is not a signing key without a password: {error}. Fix: restore it from your backup",
                 path.display()
             )
-        })
+        })?;
+        ensure!(
+            secret.algorithm() == KeyAlgorithm::Ed25519,
+            "{} is a key of {}, which no machine can verify. Fix: put a key of Ed25519 in its place",
+            path.display(),
+            secret.algorithm()
+        );
+        Ok(secret)
     }
 }
 

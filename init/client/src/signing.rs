@@ -21,6 +21,9 @@ pub struct ReleaseSigner {
 impl ReleaseSigner {
     /// Reads the text of a key file. `ask_password` is called only if the key has one.
     pub fn parse(text: &str, ask_password: impl FnOnce() -> io::Result<String>) -> Result<Self, HostError> {
+        if is_slh_dsa_key(text) {
+            return Err(HostError::unexpected("its type is SLH-DSA, but machines verify only Ed25519"));
+        }
         // minisign's errors quote nothing of the file.
         let open = || SecretKeyBox::from_string(&text.replace('\r', ""));
         let plain = decode_plain_secret_key(text).map(|bytes| SecretKey::from_bytes(&bytes));
@@ -78,6 +81,11 @@ fn is_encrypted_key(text: &str) -> bool {
     text.lines().nth(1).is_some_and(|line| line.starts_with("RWRTY0Iy"))
 }
 
+/// The second line of such a key begins with `SL` in base64.
+fn is_slh_dsa_key(text: &str) -> bool {
+    text.lines().nth(1).is_some_and(|line| line.starts_with("U0"))
+}
+
 #[cfg(test)]
 mod tests {
     use base::release::sample::{self, build_numbered_release};
@@ -87,7 +95,12 @@ mod tests {
     use crate::signing::*;
 
     fn create_signer() -> ReleaseSigner {
-        let text = minisign::KeyPair::generate_unencrypted_keypair().unwrap().sk.to_box(None).unwrap().into_string();
+        let text = minisign::KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519)
+            .unwrap()
+            .sk
+            .to_box(None)
+            .unwrap()
+            .into_string();
         ReleaseSigner::parse(&text.replace('\n', "\r\n"), || panic!("the key has no password")).unwrap()
     }
 
@@ -112,6 +125,16 @@ mod tests {
         let mut revoking = sign(&signer, &sample::keys().ids()).unwrap();
         assert_eq!(read_release(&mut revoking, &own).unwrap().manifest.revoked_keys, sample::keys().ids());
         assert!(sign(&signer, &own.ids()).unwrap_err().to_string().contains("its own key"));
+    }
+
+    #[test]
+    fn default_key_of_minisign_2_neither_signs_nor_is_trusted() {
+        let pair = minisign::KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::SlhDsa).unwrap();
+        let text = pair.sk.to_box(None).unwrap().into_string();
+        let error = ReleaseSigner::parse(&text, || panic!("a question")).err().unwrap();
+        assert_eq!(error.to_string(), "its type is SLH-DSA, but machines verify only Ed25519");
+        let error = ReleaseKeys::parse(&pair.pk.to_base64()).unwrap_err();
+        assert!(error.to_string().ends_with("of the type Ed25519"), "{error}");
     }
 
     #[test]

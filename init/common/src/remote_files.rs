@@ -103,7 +103,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("{}://{}/a?hunter2", authority.map_or("http", |_| "https"), listener.local_addr().unwrap());
         let tls = authority.map(issue_certificate).map(|(certificate, key)| {
-            let config = rustls::ServerConfig::builder().with_no_client_auth();
+            let config =
+                rustls::ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+            let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
             let config = config.with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap());
             rustls::ServerConnection::new(Arc::new(config.unwrap())).unwrap()
         });
@@ -134,7 +136,7 @@ mod tests {
     }
 
     fn add_digest(url: String) -> Value {
-        json!({"source": url, "verification": {"hash": format!("sha256-{:x}", Sha256::digest(SETTINGS))}})
+        json!({"source": url, "verification": {"hash": format!("sha256-{}", base::hex::encode_hex(&Sha256::digest(SETTINGS)))}})
     }
 
     #[test]

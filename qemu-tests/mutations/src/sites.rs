@@ -211,8 +211,12 @@ impl<'ast> Visit<'ast> for MutationFinder<'_> {
     }
 
     fn visit_arm(&mut self, arm: &'ast syn::Arm) {
-        if let Some((_, guard)) = arm.guard.as_ref().filter(|(_, guard)| !has_let(guard)) {
-            self.add_replacement(guard, "true");
+        if let syn::Pat::Guard(syn::PatGuard { guard, .. }) = &arm.pat {
+            if !has_let(guard) {
+                self.add_replacement(guard, "true");
+            }
+            // The guard is a part of the pattern, which `visit_pat` leaves out.
+            self.visit_expr(guard);
         }
         visit::visit_arm(self, arm);
     }

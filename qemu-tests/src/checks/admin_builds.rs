@@ -15,7 +15,7 @@ use crate::level::Level;
 use crate::summary::TestCounts;
 
 const MACOS_TARGET: &str = "aarch64-apple-darwin";
-/// A version of which conda-forge has the compiler and both standard libraries.
+/// A version of which conda-forge has the compiler and both standard libraries. It is older than the workspace's.
 const RUST_VERSION: &str = "1.96.0";
 
 /// Type-checks kubeboot and its libraries for macOS. Compiling the C of aws-lc and zstd, and linking would need Apple's SDK.
@@ -35,7 +35,7 @@ pub(super) fn check_macos_build(options: CheckOptions) -> Result<TestCounts> {
         }
     }
     let mut cargo = cargo_command(&["check", "--quiet", "--locked", "--package", "kubeboot", "--target", MACOS_TARGET]);
-    cargo.env("RUSTC", root.join("bin/rustc")).arg("--target-dir").arg(root.join("target"));
+    cargo.env("RUSTC", root.join("bin/rustc")).args(["--ignore-rust-version", "--target-dir"]).arg(root.join("target"));
     // These values replace the build script of aws-lc-sys, whose library is named after its version.
     let package = capture_output(&mut cargo_command(&["pkgid", "aws-lc-sys"]), "read the version of aws-lc-sys")?;
     let version = package.trim().rsplit('@').next().unwrap_or_default().replace('.', "_");

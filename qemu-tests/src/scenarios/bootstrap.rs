@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Error, Result, ensure};
+use base::hex::encode_hex;
 use base::paths;
 use base::timeline::EventKind;
 use configuration::settings::Role;
@@ -329,7 +330,7 @@ fn check_ignition(env: &mut TestEnvironment) -> Result<()> {
     fs::write(&archive, build_image_archive("a/settings:1", &json!({}), TOML_USER_DATA.as_bytes())?)?;
     let (listener, address) = env.backend.listen_for_machines(&env.network)?;
     let server = Registry::serve_archive(listener, &archive, &env.folder.join("registry"))?;
-    let digest = format!("{:x}", Sha256::digest(TOML_USER_DATA));
+    let digest = encode_hex(&Sha256::digest(TOML_USER_DATA));
     // systemd-resolved knows the host by this name, so the static kubeboot has to resolve a name.
     let (_, port) = address.rsplit_once(':').context("the server has no port")?;
     let source = format!("http://_gateway:{port}/v2/settings/blobs/sha256:{digest}");

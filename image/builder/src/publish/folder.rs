@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base::architecture::Architecture;
+use base::hex::encode_hex;
 use base::release::channel::{
     ChannelDownload, ChannelEntry, ChannelIndex, ChannelIndexError, INDEX_FILE, INDEX_SIGNATURE_FILE, MAX_INDEX_LENGTH,
 };
@@ -228,7 +229,7 @@ impl ChannelFolder {
             [INSTALL_SCRIPT, CHECKSUMS, CHECKSUMS_SIGNATURE].map(|name| read_plain_file(&self.path.join(name)));
         let (script, checksums) = (script?, checksums?);
         let signer = ReleaseKeys::parse(&self.store.public_keys()?)?.verify(checksums.as_bytes(), &signature?)?;
-        let line = format!("{:x}  {INSTALL_SCRIPT}", Sha256::digest(&script));
+        let line = format!("{}  {INSTALL_SCRIPT}", encode_hex(&Sha256::digest(&script)));
         ensure!(!self.index.revoked_keys.contains(&signer) && checksums.lines().any(|it| it == line), "it was changed");
         Ok(script)
     }
@@ -254,7 +255,9 @@ impl ChannelFolder {
 
     fn render_checksums(&self, texts: &[(&str, String)]) -> String {
         let files = self.index.downloads.iter().map(|download| format!("{}  {}\n", download.sha256, download.name));
-        files.chain(texts.iter().map(|(name, text)| format!("{:x}  {name}\n", Sha256::digest(text)))).collect()
+        files
+            .chain(texts.iter().map(|(name, text)| format!("{}  {name}\n", encode_hex(&Sha256::digest(text)))))
+            .collect()
     }
 
     fn move_files(&self, texts: &[(&str, String)]) -> Result<()> {

@@ -185,7 +185,11 @@ fn sign_file(args: &SignArgs, output: OutputFormat) -> Result<Exit, CommandError
         read_public_key_file(&args.key).map_err(HostError::from).and_then(|text| ReleaseSigner::load(&text, &args.key));
     let signer = signer.map_err(|error| {
         let reason = format!("{}: {error}", redact_message(&args.key.to_string_lossy()));
-        reject_input(summary, reason, "give --key the file of a secret key. To create one: minisign -G")
+        reject_input(
+            summary,
+            reason,
+            "give --key the file of a secret key. To create one: minisign -G, in a version before 2",
+        )
     })?;
     let write_error = |error| build_write_error(summary, &args.out, error);
     let mut signed = AnswerWriter::create_file(&args.out).map_err(write_error)?;

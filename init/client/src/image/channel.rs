@@ -20,6 +20,7 @@ use common::sys::error::{Context, HostError};
 use common::sys::user_folders::{UserFolder, create_and_lock};
 use common::sys::{clock, files};
 use configuration::settings::mask_url_credentials;
+use digest_io::IoWrapper;
 use indicatif::{ProgressBar, ProgressStyle};
 use model::preflight::format_size;
 use sha2::{Digest as _, Sha256};
@@ -281,10 +282,10 @@ fn explain_index_error(url: String, error: ChannelIndexError, signature: &str) -
 
 /// Reads the whole file, and leaves it at its beginning.
 pub(super) fn hash_file(mut file: &File) -> io::Result<Digest> {
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     file.rewind()?;
     io::copy(&mut io::BufReader::with_capacity(1 << 20, file), &mut hasher)?;
-    file.rewind().map(|()| Digest(hasher.finalize().into()))
+    file.rewind().map(|()| Digest(hasher.0.finalize().into()))
 }
 
 /// A file that can't be removed only takes space.

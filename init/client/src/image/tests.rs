@@ -167,7 +167,7 @@ fn expired_edited_or_foreign_index_is_refused() {
     assert!(matches!(channel.fetch(EXPIRES + 1), Err(FetchError::Expired { .. })));
     channel.change(|site| site.index.push(' '));
     assert!(matches!(channel.fetch(0), Err(FetchError::IndexChanged { .. })));
-    let stranger = minisign::KeyPair::generate_unencrypted_keypair().unwrap().sk;
+    let stranger = minisign::KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519).unwrap().sk;
     channel.change(|site| {
         site.signature = minisign::sign(None, &stranger, site.index.as_bytes(), None, None).unwrap().into_string()
     });

@@ -282,7 +282,7 @@ impl Drop for RunningBalancer {
 /// Starts two servers, A and B, and a balancer, and waits until both are healthy.
 fn start_with_two_servers() -> (FakeAuthority, [TestServer; 2], RunningBalancer) {
     let authority = create_authority();
-    let servers = [b'A', b'B'].map(|name| TestServer::start(&authority, name));
+    let servers = b"AB".map(|name| TestServer::start(&authority, name));
     let balancer = RunningBalancer::start(&authority, &[servers[0].address, servers[1].address], TEST_CONFIG);
     balancer.await_health(&["healthy", "healthy"]);
     (authority, servers, balancer)

@@ -81,7 +81,8 @@ mod tests {
     fn listed_certificate_counts_only_for_its_names_and_dates() {
         let (listed, mut roots) = (create_certificate(), rustls::RootCertStore::empty());
         roots.add(listed.clone()).unwrap();
-        let chains = WebPkiServerVerifier::builder(roots.into()).build().unwrap();
+        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
         let check = ListedCertificates { listed: vec![listed.clone()], chains: chains.clone() };
         let verifier = PeerVerifier::new(check, &rustls::crypto::aws_lc_rs::default_provider());
         let accepts = |verifier: &dyn ServerCertVerifier, certificate: &CertificateDer<'_>, name: &str, year: u64| {

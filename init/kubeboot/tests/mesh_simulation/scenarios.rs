@@ -45,8 +45,8 @@ fn wait_for_agreement(world: &mut World, time: Time) {
 fn separate_groups_merge_through_their_seed_addresses() {
     for seed in 0..10 {
         let mut world = create_stopped_world(seed, 8);
-        for machine in 0..8 {
-            world.machines[machine].partition = (machine % 2) as u8;
+        for (index, machine) in world.machines[..8].iter_mut().enumerate() {
+            machine.partition = (index % 2) as u8;
         }
         // Most seed addresses lead nowhere.
         let stopped: Vec<usize> = (0..8).map(|_| world.add_machine()).collect();

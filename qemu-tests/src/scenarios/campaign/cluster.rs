@@ -105,7 +105,7 @@ impl<'a> Cluster<'a> {
     /// Returns an index on the network that no machine has had.
     pub(super) fn reserve_index(&self) -> Result<u8> {
         let take = |index: u8| (index < MAX_NETWORK_INDEX).then_some(index + 1);
-        let index = self.next_index.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let index = self.next_index.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         index.ok().context("the network has no unused address")
     }
 

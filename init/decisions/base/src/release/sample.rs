@@ -14,7 +14,9 @@ use crate::release::{ReleaseKeys, ReleaseManifest, Trailer, verity};
 /// Returns two key pairs, which stay the same for the whole test run.
 pub fn key_pairs() -> &'static [KeyPair; 2] {
     static PAIRS: OnceLock<[KeyPair; 2]> = OnceLock::new();
-    PAIRS.get_or_init(|| [(); 2].map(|()| KeyPair::generate_unencrypted_keypair().unwrap()))
+    PAIRS.get_or_init(|| {
+        [(); 2].map(|()| KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519).unwrap())
+    })
 }
 
 pub fn keys() -> ReleaseKeys {

@@ -47,7 +47,8 @@ impl fmt::Display for KeyId {
     }
 }
 
-/// A minisign public key, with its line of base64.
+/// A minisign public key, with its line of base64. Only Ed25519 counts: earlier releases, to which a machine may roll
+/// back, can't read the SLH-DSA keys of minisign 2.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicSigningKey(KeyId, String);
@@ -63,7 +64,7 @@ impl TryFrom<String> for PublicSigningKey {
 
     fn try_from(line: String) -> Result<Self, Self::Error> {
         let id = PublicKey::from_base64(&line).ok().and_then(|_| parse_key_id(&line));
-        id.map(|id| PublicSigningKey(id, line)).ok_or("expected a minisign public key")
+        id.map(|id| PublicSigningKey(id, line)).ok_or("expected a minisign public key of the type Ed25519")
     }
 }
 
@@ -81,7 +82,7 @@ pub struct ReleaseKeys(Vec<PublicSigningKey>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// A line of the key file is not a key.
-    #[error("line {line} of the release keys is not a minisign public key")]
+    #[error("line {line} of the release keys is not a minisign public key of the type Ed25519")]
     BadKey {
         /// The line's number, counted from 1.
         line: usize,
@@ -172,8 +173,8 @@ pub fn decode_plain_secret_key(text: &str) -> Option<zeroize::Zeroizing<Vec<u8>>
     (bytes.len() == 158 && bytes.starts_with(b"Ed\0\0B2") && bytes.ends_with(&[0; 32])).then_some(bytes)
 }
 
-/// Reads the id from a public key: two bytes of algorithm, eight of id (little-endian), then the key.
+/// Reads the id from a public key of Ed25519: two bytes of algorithm, eight of id (little-endian), then the key.
 fn parse_key_id(line: &str) -> Option<KeyId> {
-    let bytes = STANDARD.decode(line).ok()?;
+    let bytes = STANDARD.decode(line).ok().filter(|bytes| bytes.starts_with(b"Ed"))?;
     Some(KeyId(u64::from_le_bytes(bytes.get(2..10)?.try_into().ok()?)))
 }

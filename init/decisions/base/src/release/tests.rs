@@ -62,7 +62,7 @@ fn damaged_image_fails_the_digest_check() {
 
 #[test]
 fn release_with_unknown_key_is_rejected_before_parsing() {
-    let unknown_pair = KeyPair::generate_unencrypted_keypair().unwrap();
+    let unknown_pair = KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519).unwrap();
     let signature = minisign::sign(None, &unknown_pair.sk, Cursor::new(b"{"), None, None).unwrap().into_string();
     let error = open(&build_file(b"{", &signature)).unwrap_err();
     assert!(matches!(error, ReleaseReadError::Signature(SignatureError::UnknownKey { .. })), "{error}");
@@ -196,7 +196,7 @@ fn expired_release_boots_but_an_incompatible_one_does_not() {
 fn only_errors_in_the_release_itself_are_permanent() {
     let is_permanent = |file: &[u8]| open(file).unwrap_err().is_permanent();
     let bytes = manifest().to_bytes().unwrap();
-    let unknown_pair = KeyPair::generate_unencrypted_keypair().unwrap();
+    let unknown_pair = KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519).unwrap();
     let unknown_signature =
         minisign::sign(None, &unknown_pair.sk, Cursor::new(&bytes), None, None).unwrap().into_string();
     let later_manifest = br#"{"format": 2}"#;

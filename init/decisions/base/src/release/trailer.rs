@@ -104,8 +104,8 @@ impl Trailer {
         bytes[..16].copy_from_slice(MAGIC);
         bytes[16..20].copy_from_slice(&FORMAT.to_le_bytes());
         let numbers = [self.manifest.offset, self.manifest.length, self.signature.offset, self.signature.length];
-        for (field, number) in bytes[24..56].chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in bytes[24..56].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *field = number.to_le_bytes();
         }
         bytes
     }

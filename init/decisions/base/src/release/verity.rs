@@ -35,7 +35,7 @@ fn build_upper_levels(mut digests: Vec<u8>, salt: &[u8]) -> HashTree {
     let mut levels = Vec::new();
     while digests.len() > 32 {
         digests.resize(digests.len().next_multiple_of(BLOCK_SIZE), 0);
-        let next_level = digests.chunks_exact(BLOCK_SIZE).flat_map(|block| hash_block(salt, block)).collect();
+        let next_level = digests.as_chunks::<BLOCK_SIZE>().0.iter().flat_map(|block| hash_block(salt, block)).collect();
         levels.push(std::mem::replace(&mut digests, next_level));
     }
     let mut root = [0; 32];
@@ -76,7 +76,7 @@ impl BlockVerifier {
 
     /// Verifies whole blocks that begin at `offset` in the image.
     pub fn verify_blocks(&self, offset: u64, blocks: &[u8]) -> Result<(), ReleaseReadError> {
-        let mut expected = self.digests.chunks_exact(32).skip(offset as usize / BLOCK_SIZE);
+        let mut expected = self.digests.as_chunks().0.iter().skip(offset as usize / BLOCK_SIZE);
         match blocks.chunks(BLOCK_SIZE).position(|block| expected.next() != Some(&hash_block(&self.salt.0, block))) {
             Some(index) => Err(ReleaseReadError::Block { offset: offset + (index * BLOCK_SIZE) as u64 }),
             None => Ok(()),

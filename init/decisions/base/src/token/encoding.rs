@@ -118,9 +118,8 @@ pub(super) fn decode_token(text: &str) -> Result<(TokenKind, Vec<SecretBlock>), 
         return Err(TokenError::Length { expected: count * BLOCK_SYMBOLS, actual: symbols.len() });
     }
     let mut out = Vec::with_capacity(count);
-    for (index, chunk) in symbols.chunks_exact(BLOCK_SYMBOLS).enumerate() {
-        let mut word = Zeroizing::new([0; BLOCK_SYMBOLS]);
-        word.copy_from_slice(chunk);
+    for (index, chunk) in symbols.as_chunks::<BLOCK_SYMBOLS>().0.iter().enumerate() {
+        let word = Zeroizing::new(*chunk);
         if !is_valid_block(choose_virtual_symbol(kind, index), &word) {
             return Err(TokenError::Checksum(locate_typo(kind, index, &word)));
         }

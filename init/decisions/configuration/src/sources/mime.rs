@@ -1,6 +1,6 @@
 //! Multi-part MIME messages (RFC 2046), as written by cloud-init's `make-mime`.
 
-use mail_parser::{MessageParser, MimeHeaders as _, PartType};
+use mail_parser::{DecodeProblems, MessageParser, MessagePart, PartFlags, PartKind};
 use zeroize::Zeroizing;
 
 use crate::sources::unpack_error::UnpackError;
@@ -15,33 +15,43 @@ pub fn split_mime_parts(bytes: &[u8]) -> Result<Vec<(String, SecretBytes)>, Unpa
     if bytes.len() > MAX_SOURCE_BYTES {
         return Err(UnpackError::TooLong(bytes.len()));
     }
-    // Parses MIME's own headers only, no dates and no addresses.
-    let message = MessageParser::new().with_mime_headers().parse(bytes).ok_or(UnpackError::Mime)?;
-    if message.parts.len() > MAX_PARTS {
-        return Err(UnpackError::TooManyParts { count: message.parts.len(), max: MAX_PARTS });
+    let message = MessageParser::new().parse(bytes).ok_or(UnpackError::Mime)?;
+    if message.parts().len() > MAX_PARTS {
+        return Err(UnpackError::TooManyParts { count: message.parts().len(), max: MAX_PARTS });
     }
     let mut out = Vec::new();
     let mut total = 0;
-    for part in &message.parts {
-        let body: &[u8] = match &part.body {
-            PartType::Text(text) | PartType::Html(text) => text.as_bytes(),
-            PartType::Binary(bytes) | PartType::InlineBinary(bytes) => bytes,
-            PartType::Message(_) => return Err(UnpackError::NestedMessage),
-            PartType::Multipart(_) => continue,
-        };
-        if part.is_encoding_problem {
-            return Err(UnpackError::TransferEncoding(out.len() + 1));
+    for part in message.parts() {
+        match part.kind() {
+            PartKind::Message(_) => return Err(UnpackError::NestedMessage),
+            PartKind::Multipart => continue,
+            PartKind::Text | PartKind::Html | PartKind::Binary | PartKind::InlineBinary => {}
         }
+        let body = decode_body(&part).ok_or(UnpackError::TransferEncoding(out.len() + 1))?;
         total += body.len();
         if total > MAX_SOURCE_BYTES {
             return Err(UnpackError::PartsTooLong);
         }
-        out.push((read_content_type(part), Zeroizing::new(body.to_vec())));
+        out.push((read_content_type(&part), body));
     }
     if out.is_empty() { Err(UnpackError::NoParts) } else { Ok(out) }
 }
 
-fn read_content_type(part: &mail_parser::MessagePart<'_>) -> String {
+/// Returns nothing if the part is cut off, or its transfer encoding is damaged. Text is converted to UTF-8.
+fn decode_body(part: &MessagePart<'_>) -> Option<SecretBytes> {
+    let (body, problems) = match part.text_checked() {
+        Some((text, problems)) => (text.into_owned().into_bytes(), problems),
+        None => {
+            let (bytes, problems) = part.decoded_checked();
+            (bytes.into_owned(), problems)
+        }
+    };
+    let body = Zeroizing::new(body);
+    let is_cut = part.flags().intersects(PartFlags::MISSING_DELIMITER | PartFlags::LIMIT_REACHED);
+    (!is_cut && !problems.contains(DecodeProblems::MALFORMED_TRANSFER_ENCODING)).then_some(body)
+}
+
+fn read_content_type(part: &MessagePart<'_>) -> String {
     let Some(kind) = part.content_type() else { return "text/plain".to_owned() };
     let name = format!("{}/{}", kind.ctype(), kind.subtype().unwrap_or_default());
     name.chars().filter(|c| c.is_ascii_graphic()).take(60).collect::<String>().to_ascii_lowercase()

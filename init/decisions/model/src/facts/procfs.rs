@@ -216,8 +216,8 @@ fn parse_ipv6_hex(hex: &str) -> Option<Ipv6Addr> {
 /// Parses an address in `/proc/net/tcp6`: four numbers in the machine's byte order.
 fn parse_ipv6_words(hex: &str) -> Option<Ipv6Addr> {
     let mut bytes = [0; 16];
-    for (index, chunk) in bytes.chunks_exact_mut(4).enumerate() {
-        chunk.copy_from_slice(&parse_ipv4_hex(hex.get(index * 8..index * 8 + 8)?)?.octets());
+    for (index, chunk) in bytes.as_chunks_mut().0.iter_mut().enumerate() {
+        *chunk = parse_ipv4_hex(hex.get(index * 8..index * 8 + 8)?)?.octets();
     }
     (hex.len() == 32).then(|| Ipv6Addr::from(bytes))
 }

@@ -87,8 +87,7 @@ pub fn format_context_name(name: &str) -> String {
 /// # Errors
 /// [`MergeError`].
 pub fn merge_cluster(files: &[&str], own: &str, owner: EntryOwner<'_>) -> Result<ChangedKubeconfigs, MergeError> {
-    let mut files =
-        Kubeconfigs::parse(files, owner.name, Some(owner.cluster_id).filter(|_| !owner.replaces_other_cluster))?;
+    let mut files = Kubeconfigs::parse(files, owner.name, (!owner.replaces_other_cluster).then_some(owner.cluster_id))?;
     let own = parse_kubeconfig(own).map_err(|cause| MergeError { file: 0, cause })?.value;
     let (base, mark) = (format_context_name(owner.name), json!({"name": owner.name, "cluster-id": owner.cluster_id}));
     let servers: Vec<(&str, &Value)> = list_entries(&own, CLUSTER)

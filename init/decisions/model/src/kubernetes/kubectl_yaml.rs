@@ -102,10 +102,13 @@ impl<'a> Reader<'a> {
             let (event, line) = event?;
             self.line = line;
             match event {
-                Event::Alias(_) | Event::Scalar(..) | Event::SequenceStart(..) | Event::MappingStart(..) => {
+                Event::Alias { .. }
+                | Event::Scalar { .. }
+                | Event::SequenceStart { .. }
+                | Event::MappingStart { .. } => {
                     return Ok(Some(event));
                 }
-                Event::SequenceEnd | Event::MappingEnd | Event::StreamEnd => break,
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } | Event::StreamEnd { .. } => break,
                 _ => {}
             }
         }
@@ -119,16 +122,18 @@ impl<'a> Reader<'a> {
         let bytes_before = self.bytes;
         self.bytes += 64;
         let (value, anchor) = match event {
-            Event::Alias(anchor) => return self.repeat_value(anchor, depth),
-            Event::Scalar(text, style, anchor, tag) => (self.read_scalar(&text, style, tag.as_deref()), anchor),
-            Event::SequenceStart(_, anchor, _) => {
+            Event::Alias { anchor_id, .. } => return self.repeat_value(anchor_id, depth),
+            Event::Scalar { value, style, anchor_id, tag, .. } => {
+                (self.read_scalar(&value, style, tag.as_deref()), anchor_id)
+            }
+            Event::SequenceStart { anchor_id, .. } => {
                 let mut items = Vec::new();
                 while let Some(event) = self.next_node_or_end()? {
                     items.push(self.read_value(event, depth + 1)?);
                 }
-                (items.into(), anchor)
+                (items.into(), anchor_id)
             }
-            Event::MappingStart(_, anchor, _) => (self.read_map(depth + 1)?.into(), anchor),
+            Event::MappingStart { anchor_id, .. } => (self.read_map(depth + 1)?.into(), anchor_id),
             _ => return Err(YamlError::Syntax(self.line)),
         };
         if anchor > 0 {
@@ -159,7 +164,11 @@ impl<'a> Reader<'a> {
             self.loss.get_or_insert(Loss::Binary(self.line));
         }
         let has_type = ["bool", "int", "float", "null"].into_iter().any(is_tagged);
-        if has_type || (style == ScalarStyle::Plain && tag.is_none()) { resolve_plain(text) } else { text.into() }
+        if has_type || (matches!(style, ScalarStyle::Plain { .. }) && tag.is_none()) {
+            resolve_plain(text)
+        } else {
+            text.into()
+        }
     }
 
     /// A later key replaces an earlier one, also if one of them comes from `<<`.
@@ -167,7 +176,8 @@ impl<'a> Reader<'a> {
         let (mut map, mut own_keys) = (Map::new(), std::collections::BTreeSet::new());
         while let Some(event) = self.next_node_or_end()? {
             let line = self.line;
-            let is_merge = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, ..) if text == MERGE_KEY);
+            let is_merge =
+                matches!(&event, Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } if value == MERGE_KEY);
             let key = match self.read_value(event, depth)? {
                 Value::String(text) => text,
                 key @ (Value::Bool(_) | Value::Number(_)) => key.to_string(),

@@ -85,7 +85,7 @@ mod tests {
         }
         let words: Vec<&str> = words.split(' ').collect();
         let choice = NodeChoice {
-            node: Some((words[0], words[0])).filter(|_| !words[0].is_empty()),
+            node: (!words[0].is_empty()).then_some((words[0], words[0])),
             node_variable: words.iter().find_map(|word| word.strip_prefix('$')),
             is_context_named: words.contains(&"named"),
             names_cluster: words.contains(&"fingerprint"),

@@ -139,11 +139,9 @@ impl Bucket {
             Ok(())
         })?;
         send_part(pending)?;
-        let completed = self.send(|| {
-            let completion =
-                bucket.complete_multipart_upload(credentials, name, upload, tags.iter().map(String::as_str));
-            self.client.post(completion.sign(REQUEST_TIMEOUT)).body(completion.body())
-        });
+        let complete = || bucket.complete_multipart_upload(credentials, name, upload, tags.iter().map(String::as_str));
+        let parts = complete().body().map_err(|_| HostError::unexpected("an ETag of the server is no text of XML"))?;
+        let completed = self.send(|| self.client.post(complete().sign(REQUEST_TIMEOUT)).body(parts.clone()));
         // If only the answer to an attempt was lost, the next one finds no such upload, but the object is there.
         let find_object =
             || self.send(|| self.client.head(bucket.head_object(credentials, name).sign(REQUEST_TIMEOUT)));

@@ -13,6 +13,7 @@ use base::token::Seed;
 use common::sys::error::{Context, HostError};
 use common::sys::random;
 use configuration::settings::{Role, shared};
+use digest_io::IoWrapper;
 use model::etcd::snapshots::{BACKUP_SETTINGS, BACKUP_SNAPSHOT, list_backup_files};
 use model::key_ring::KeyRing;
 use model::older_var;
@@ -85,10 +86,10 @@ fn read_as_snapshot(mut database: File) -> Result<(u64, impl Read), HostError> {
     if u32::from_le_bytes(magic) != DATABASE_MAGIC.0 {
         return Err(HostError::unexpected("expected a database of etcd, found other data"));
     }
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     io::copy(&mut (&database).take(length), &mut hasher)?;
     database.rewind()?;
-    let digest = hasher.finalize();
+    let digest = hasher.0.finalize();
     Ok((length + digest.len() as u64, database.take(length).chain(io::Cursor::new(digest))))
 }
 

@@ -35,7 +35,7 @@ fn each_forgery_is_refused_with_its_own_text() {
         file
     };
     let manifest = sample::manifest().to_bytes().unwrap();
-    let stranger = minisign::KeyPair::generate_unencrypted_keypair().unwrap();
+    let stranger = minisign::KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519).unwrap();
     let signature = minisign::sign(None, &stranger.sk, manifest.as_slice(), None, None).unwrap().into_string();
     let machine = TestMachine::create();
     for (mut file, expected) in [

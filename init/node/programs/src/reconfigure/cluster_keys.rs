@@ -101,7 +101,7 @@ impl Change<'_> {
                 self.system.now() - start,
             ),
             Err(_) => {
-                self.return_to_keys(&before, Some(&restarts).filter(|_| has_changed))?;
+                self.return_to_keys(&before, has_changed.then_some(&restarts))?;
                 watched.await_recovery();
             }
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
+use base::hex::encode_hex;
 use base::release::sample::build_numbered_release;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -121,7 +122,7 @@ fn push_release() {
     let (client, url) = (http::configure_client(tls).build().unwrap(), format!("http://127.0.0.1/v2/{REPOSITORY}"));
     let send = |request: reqwest::blocking::RequestBuilder| request.send().unwrap().error_for_status().unwrap();
     let push_blob = |media_type: &str, blob: Vec<u8>| {
-        let (digest, size) = (format!("sha256:{:x}", Sha256::digest(&blob)), blob.len());
+        let (digest, size) = (format!("sha256:{}", encode_hex(&Sha256::digest(&blob))), blob.len());
         let upload = send(client.post(format!("{url}/blobs/uploads/")));
         send(client.put(format!("{}&digest={digest}", upload.headers()["location"].to_str().unwrap())).body(blob));
         json!({"mediaType": media_type, "digest": digest, "size": size})

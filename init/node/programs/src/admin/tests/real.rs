@@ -78,7 +78,7 @@ impl RealCluster {
 /// later.
 fn await_status(what: &str, status: u16, request: impl Fn() -> Result<(), Option<u16>>) {
     let result = wait::wait_until(what, TEST_TIMEOUT, Duration::from_millis(50), || {
-        let seen = request().err().map_or(Some(200), |status| status);
+        let seen = request().err().unwrap_or(Some(200));
         if seen == Some(status) { Ok(()) } else { Err(format!("{seen:?}")) }
     });
     result.unwrap_or_else(|error| panic!("{error}"));

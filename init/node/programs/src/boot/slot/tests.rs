@@ -133,7 +133,8 @@ fn changed_file_is_discarded_without_a_verdict() {
 
 #[test]
 fn release_that_this_image_cannot_run_keeps_its_slot() {
-    let unknown_key = minisign::KeyPair::generate_unencrypted_keypair().unwrap().pk.to_base64();
+    let unknown_key =
+        minisign::KeyPair::generate_unencrypted_keypair(minisign::KeyAlgorithm::Ed25519).unwrap().pk.to_base64();
     for (path, contents, reason) in [
         (paths::OS_IMAGE_INFO, "level = 3", "slot B: release 1.37.2-3 needs an OS image"),
         (paths::RELEASE_KEYS, &unknown_key, "does not trust"),
