@@ -5,6 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::settings::is_dns_name;
+use crate::settings::manifest_value::ManifestValue;
 
 /// The longest text of `kubeboot addon apply`, in bytes.
 pub const MAX_TEXT_LENGTH: usize = 16 << 20;
@@ -39,10 +40,13 @@ pub fn parse_objects(text: &str) -> Result<Vec<Value>, ManifestError> {
         legacy_octal_numbers: true,
         budget: serde_saphyr::budget! { max_nodes: MAX_TEXT_LENGTH / 4, max_events: MAX_TEXT_LENGTH, max_documents: 1 << 14 },
     };
-    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text.trim_start_matches('\u{feff}'), options)
-        .map_err(|error| ManifestError::InvalidYaml(error.location().map_or(1, |it| it.line())))?;
+    let documents: Vec<ManifestValue> =
+        serde_saphyr::from_multiple_with_options(text.trim_start_matches('\u{feff}'), options)
+            .map_err(|error| ManifestError::InvalidYaml(error.location().map_or(1, |it| it.line())))?;
     let mut objects = Vec::new();
-    for (index, document) in documents.into_iter().enumerate().filter(|(_, document)| !document.is_null()) {
+    for (index, document) in
+        documents.into_iter().map(|it| it.0).enumerate().filter(|(_, document)| !document.is_null())
+    {
         let list = ListDocument::deserialize(&document)
             .ok()
             .filter(|list| document.is_object() && list.kind.ends_with("List"));
@@ -114,6 +118,16 @@ mod tests {
         sort_for_applying(&mut objects);
         assert_eq!(objects.iter().map(|it| &it["kind"]).collect::<Vec<_>>(), ["Namespace", "Pod"]);
         assert_eq!((&objects[1]["mode"], &objects[1]["text"]), (&0o755.into(), &"0644".into()));
+    }
+
+    #[test]
+    fn values_of_every_type_and_size_are_read() {
+        let values =
+            "[18446744073709552000, -9223372036854776000, 18446744073709551615, -1, 0.5, true, ~, {80: a, b: }]";
+        let objects = parse_objects(&format!("{{apiVersion: v1, kind: Pod, metadata: {{name: a}}, values: {values}}}"));
+        let expected =
+            serde_json::json!([2f64.powi(64), -2f64.powi(63), u64::MAX, -1, 0.5, true, null, {"80": "a", "b": null}]);
+        assert_eq!(objects.unwrap()[0]["values"], expected);
     }
 
     #[test]

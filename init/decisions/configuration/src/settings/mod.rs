@@ -12,6 +12,7 @@ pub mod file_policy;
 pub mod founder_keys;
 mod inputs;
 pub mod install;
+mod manifest_value;
 pub mod manifests;
 pub mod new_refusals;
 mod origin;

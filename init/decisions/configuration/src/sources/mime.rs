@@ -1,6 +1,6 @@
 //! Multi-part MIME messages (RFC 2046), as written by cloud-init's `make-mime`.
 
-use mail_parser::{DecodeProblems, MessageParser, MessagePart, PartFlags, PartKind};
+use mail_parser::{DecodeProblems, Encoding, MessageParser, MessagePart, PartFlags, PartKind};
 use zeroize::Zeroizing;
 
 use crate::sources::unpack_error::UnpackError;
@@ -16,6 +16,10 @@ pub fn split_mime_parts(bytes: &[u8]) -> Result<Vec<(String, SecretBytes)>, Unpa
         return Err(UnpackError::TooLong(bytes.len()));
     }
     let message = MessageParser::new().parse(bytes).ok_or(UnpackError::Mime)?;
+    // Without an empty line, the settings would pass for headers.
+    if message.root_part().flags().contains(PartFlags::NO_BLANK_LINE) {
+        return Err(UnpackError::Mime);
+    }
     if message.parts().len() > MAX_PARTS {
         return Err(UnpackError::TooManyParts { count: message.parts().len(), max: MAX_PARTS });
     }
@@ -37,7 +41,7 @@ pub fn split_mime_parts(bytes: &[u8]) -> Result<Vec<(String, SecretBytes)>, Unpa
     if out.is_empty() { Err(UnpackError::NoParts) } else { Ok(out) }
 }
 
-/// Returns nothing if the part is cut off, or its transfer encoding is damaged. Text is converted to UTF-8.
+/// Returns nothing if the part is cut off, or its base64 is damaged. Text is converted to UTF-8.
 fn decode_body(part: &MessagePart<'_>) -> Option<SecretBytes> {
     let (body, problems) = match part.text_checked() {
         Some((text, problems)) => (text.into_owned().into_bytes(), problems),
@@ -48,11 +52,39 @@ fn decode_body(part: &MessagePart<'_>) -> Option<SecretBytes> {
     };
     let body = Zeroizing::new(body);
     let is_cut = part.flags().intersects(PartFlags::MISSING_DELIMITER | PartFlags::LIMIT_REACHED);
-    (!is_cut && !problems.contains(DecodeProblems::MALFORMED_TRANSFER_ENCODING)).then_some(body)
+    // In quoted-printable, a `=` that begins no escape stands for itself, as it does for cloud-init.
+    let is_damaged =
+        part.encoding() == Encoding::Base64 && problems.contains(DecodeProblems::MALFORMED_TRANSFER_ENCODING);
+    (!is_cut && !is_damaged).then_some(body)
 }
 
 fn read_content_type(part: &MessagePart<'_>) -> String {
     let Some(kind) = part.content_type() else { return "text/plain".to_owned() };
     let name = format!("{}/{}", kind.ctype(), kind.subtype().unwrap_or_default());
     name.chars().filter(|c| c.is_ascii_graphic()).take(60).collect::<String>().to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::sources::mime::*;
+
+    fn split(encoding: &str, rest: &str) -> Result<Vec<u8>, UnpackError> {
+        let text = format!(
+            "Content-Type: multipart/mixed; boundary=b\n\n--b\nContent-Transfer-Encoding: {encoding}\n\n{rest}"
+        );
+        split_mime_parts(text.as_bytes()).map(|parts| parts[0].1.to_vec())
+    }
+
+    #[test]
+    fn quoted_printable_keeps_a_sign_that_begins_no_escape() {
+        assert_eq!(split("quoted-printable", "role=\"init\" a=3Db\n--b--\n").unwrap(), b"role=\"init\" a=b");
+    }
+
+    #[test]
+    fn damaged_or_cut_message_is_refused() {
+        assert_eq!(split("base64", "a3Vi*ZQ==\n--b--\n"), Err(UnpackError::TransferEncoding(1)));
+        assert_eq!(split("7bit", "#cloud-config\nhostname: a"), Err(UnpackError::TransferEncoding(1)));
+        let only_headers = b"Content-Type: text/cloud-config\n#cloud-config\nhostname: a\n";
+        assert_eq!(split_mime_parts(only_headers), Err(UnpackError::Mime));
+    }
 }
