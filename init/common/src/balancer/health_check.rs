@@ -9,7 +9,6 @@ use std::time::Duration;
 use model::kubernetes::kubeconfig::API_SERVER_NAME;
 use protocol::balancer::{HEALTH_REQUEST, HealthResponse, ServerReadiness, parse_response};
 use rustls::client::Resumption;
-use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, version};
@@ -21,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::balancer::shared_state::{CheckOutcome, CheckSignals, SharedState};
 use crate::sys::error::HostError;
-use crate::sys::tcp;
+use crate::sys::{http, tcp};
 
 /// Maximum length of a response, in bytes.
 const MAX_RESPONSE_LENGTH: u64 = 16 << 10;
@@ -64,7 +63,7 @@ pub(super) fn build_tls_config(ca: &[u8]) -> Result<Arc<ClientConfig>, HostError
     if roots.is_empty() {
         return Err(HostError::unexpected("expected a certificate in PEM, found none"));
     }
-    let provider = Arc::new(aws_lc_rs::default_provider());
+    let provider = http::build_client_provider();
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&version::TLS13]);
     let builder = builder.map_err(HostError::unexpected)?;
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();

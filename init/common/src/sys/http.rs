@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use reqwest::blocking::{Client, ClientBuilder, Response};
 use rustls::client::WantsClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::{self, kx_group};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
@@ -33,9 +35,16 @@ pub fn load_authorities(root: &SystemRoot, extra_pem: &[u8]) -> Result<RootCertS
     Ok(roots)
 }
 
+/// Returns rustls's provider with X25519 before P-384. A client sends a post-quantum key share and a classical one, and
+/// that of X25519 is a part of the first, so it costs nothing.
+pub fn build_client_provider() -> Arc<CryptoProvider> {
+    let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    Arc::new(CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() })
+}
+
 /// Starts a TLS configuration that trusts only these certificate authorities.
 pub fn configure_tls(roots: RootCertStore) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+    ClientConfig::builder_with_provider(build_client_provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .with_root_certificates(roots)
