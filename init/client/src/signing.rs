@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Cursor, Read as _, Seek as _, Write};
 use std::path::Path;
 
-use base::release::signature::{KeyId, PublicSigningKey, decode_plain_secret_key};
+use base::release::signature::{KeyId, PublicSigningKey, decode_plain_secret_key, is_slh_dsa};
 use base::release::{ReleaseManifest, Trailer};
 use common::release::reader::read_tail;
 use common::sys::error::{Context, HostError};
@@ -21,7 +21,7 @@ pub struct ReleaseSigner {
 impl ReleaseSigner {
     /// Reads the text of a key file. `ask_password` is called only if the key has one.
     pub fn parse(text: &str, ask_password: impl FnOnce() -> io::Result<String>) -> Result<Self, HostError> {
-        if is_slh_dsa_key(text) {
+        if is_slh_dsa(text) {
             return Err(HostError::unexpected("its type is SLH-DSA, but machines verify only Ed25519"));
         }
         // minisign's errors quote nothing of the file.
@@ -81,11 +81,6 @@ fn is_encrypted_key(text: &str) -> bool {
     text.lines().nth(1).is_some_and(|line| line.starts_with("RWRTY0Iy"))
 }
 
-/// The second line of such a key begins with `SL` in base64.
-fn is_slh_dsa_key(text: &str) -> bool {
-    text.lines().nth(1).is_some_and(|line| line.starts_with("U0"))
-}
-
 #[cfg(test)]
 mod tests {
     use base::release::sample::{self, build_numbered_release};
@@ -135,6 +130,9 @@ mod tests {
         assert_eq!(error.to_string(), "its type is SLH-DSA, but machines verify only Ed25519");
         let error = ReleaseKeys::parse(&pair.pk.to_base64()).unwrap_err();
         assert!(error.to_string().ends_with("of the type Ed25519"), "{error}");
+        let signature = minisign::sign(None, &pair.sk, &b"text"[..], None, None).unwrap().into_string();
+        let error = sample::keys().verify(b"text", &signature).unwrap_err();
+        assert!(error.to_string().contains("a key that this machine does not trust"), "{error}");
     }
 
     #[test]

@@ -153,11 +153,13 @@ impl ReleaseKeys {
     /// # Errors
     /// The signature is malformed, by another key, or over another message.
     pub fn verify(&self, message: &[u8], signature: &str) -> Result<KeyId, SignatureError> {
+        let is_by_slh_dsa_key = is_slh_dsa(signature);
         let signature = Signature::decode(signature).map_err(|_| SignatureError::Malformed)?;
         for PublicSigningKey(id, line) in &self.0 {
             match PublicKey::from_base64(line).and_then(|key| key.verify(message, &signature, false)) {
                 Ok(()) => return Ok(*id),
                 Err(Error::UnexpectedKeyId) => {}
+                Err(Error::UnexpectedAlgorithm) if is_by_slh_dsa_key => {}
                 Err(Error::UnexpectedAlgorithm) => return Err(SignatureError::Legacy),
                 Err(_) => return Err(SignatureError::Mismatch),
             }
@@ -171,6 +173,12 @@ impl ReleaseKeys {
 pub fn decode_plain_secret_key(text: &str) -> Option<zeroize::Zeroizing<Vec<u8>>> {
     let bytes = zeroize::Zeroizing::new(STANDARD.decode(text.lines().nth(1)?.trim()).ok()?);
     (bytes.len() == 158 && bytes.starts_with(b"Ed\0\0B2") && bytes.ends_with(&[0; 32])).then_some(bytes)
+}
+
+/// Whether the file of a key or of a signature is of SLH-DSA. Its second line then begins with `SL` in base64.
+#[must_use]
+pub fn is_slh_dsa(text: &str) -> bool {
+    text.lines().nth(1).is_some_and(|line| line.starts_with("U0"))
 }
 
 /// Reads the id from a public key of Ed25519: two bytes of algorithm, eight of id (little-endian), then the key.
