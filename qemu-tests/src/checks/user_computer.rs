@@ -93,7 +93,10 @@ impl Office {
         let mut authority = CertificateParams::default();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         authority.distinguished_name.push(DnType::CommonName, "office");
-        let (authority, key) = (CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?, KeyPair::generate()?);
+        let (authority, key) = (
+            CertifiedIssuer::self_signed(authority, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        );
         let server = CertificateParams::new([DNS_HOST, LISTED_HOST].map(str::to_owned))?.signed_by(&key, &authority)?;
         fs::write(folder.join("run/server.pem"), server.pem() + &key.serialize_pem())?;
         fs::write(folder.join("ca.pem"), authority.pem())?;

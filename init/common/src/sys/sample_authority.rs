@@ -11,7 +11,7 @@ pub struct FakeAuthority {
 }
 
 pub fn create_authority() -> FakeAuthority {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut parameters = CertificateParams::new(vec![]).unwrap();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let pem = parameters.self_signed(&key).unwrap().pem();
@@ -20,7 +20,7 @@ pub fn create_authority() -> FakeAuthority {
 
 /// Issues a certificate with the names of every API server, and for an address on loopback.
 pub fn issue_certificate(authority: &FakeAuthority) -> (rcgen::Certificate, KeyPair) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut parameters = CertificateParams::new(vec![]).unwrap();
     parameters.subject_alt_names = vec![
         SanType::IpAddress("127.0.0.1".parse().unwrap()),

@@ -74,7 +74,7 @@ mod tests {
         parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         (parameters.not_before, parameters.not_after) =
             (rcgen::date_time_ymd(1980, 1, 1), rcgen::date_time_ymd(1990, 1, 1));
-        parameters.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().into()
+        parameters.self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap().into()
     }
 
     #[test]

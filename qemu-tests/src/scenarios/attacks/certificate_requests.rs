@@ -113,7 +113,9 @@ impl ForgedRequest {
         if let Some(uri) = self.uri {
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
         }
-        let request = params.serialize_request(&KeyPair::generate()?).context("can't create a certificate request")?;
+        let request = params
+            .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+            .context("can't create a certificate request")?;
         let usage = if self.signer == KUBELET_SERVING_SIGNER { "server auth" } else { "client auth" };
         Ok(json!({
             "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",

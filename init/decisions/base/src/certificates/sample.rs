@@ -15,7 +15,7 @@ use crate::certificates::{UnixSeconds, Validity};
 pub fn build_signing_request(spec: &CertificateSpec, change: impl FnOnce(&mut CertificateParams)) -> Vec<u8> {
     let mut params = convert_spec(spec);
     change(&mut params);
-    params.serialize_request(&KeyPair::generate().unwrap()).unwrap().der().to_vec()
+    params.serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap().der().to_vec()
 }
 
 /// Returns parameters with the subject and the alternative names of `spec`.
@@ -56,7 +56,7 @@ impl TestAuthority {
         params.distinguished_name.push(DnType::CommonName, authority.common_name());
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         set_validity(&mut params, now, profile::CertificateAuthority::LIFETIME);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap().pem();
         TestAuthority { certificate, issuer: Issuer::new(params, key), now }
     }

@@ -247,7 +247,7 @@ mod tests {
     fn request_with_a_second_attribute_is_rejected() {
         let [_, (_, serving), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
         let set_of_null = Attribute { oid: &[1, 2, 3], values: vec![0x31, 2, 5, 0] };
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let request = convert_spec(&serving).serialize_request_with_attributes(&key, vec![set_of_null]).unwrap();
         assert_eq!(
             check_signing_request(request.der(), &serving).unwrap_err().to_string(),
@@ -261,7 +261,7 @@ mod tests {
         const SHA384: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03";
         const SHA256_WITH_PARAMETERS: &[u8] = b"\x30\x0c\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02\x05\x00";
         let [(_, client), ..] = profile::build_node_specs(NODE, address(), &[7; 32]);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let request = convert_spec(&client).serialize_request(&key).unwrap();
         let info = X509CertificationRequest::from_der(request.der()).unwrap().1.certification_request_info.raw;
         let mut other_curve = info.to_vec();

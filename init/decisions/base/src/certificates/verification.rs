@@ -345,7 +345,10 @@ mod tests {
     #[test]
     fn leaf_and_authority_cannot_stand_in_for_each_other() {
         let [(_, spec), ..] = profile::build_node_specs("one", [192, 0, 2, 11].into(), &[7; 32]);
-        let leaf = convert_spec(&spec).self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        let leaf = convert_spec(&spec)
+            .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .pem();
         let result = verify_authority_certificate(spec.authority, leaf.as_bytes(), NOW);
         assert_eq!(result, Err(CertificateError::WrongBasicConstraints));
         let authority = parse_certificate(TestAuthority::new(spec.authority, NOW).certificate.as_bytes()).unwrap();

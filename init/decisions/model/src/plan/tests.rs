@@ -65,7 +65,7 @@ impl Machine {
                     .with(authority.certificate_path(), &signers[&authority].certificate)
                     .with(authority.key_path(), signers[&authority].private_key()),
                 PlanStep::ServiceAccountKey { .. } => {
-                    let key = KeyPair::generate().unwrap();
+                    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
                     let machine = machine.with(SERVICE_ACCOUNT_KEY, key.serialize_pem());
                     machine.with(SERVICE_ACCOUNT_PUBLIC_KEY, key.public_key_pem())
                 }
@@ -132,7 +132,7 @@ impl Machine {
     }
 
     fn with_leaf(&self, leaf: LeafCertificate, spec: &CertificateSpec, signer: &TestAuthority) -> Self {
-        let pair = KeyPair::generate().unwrap();
+        let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let (public, private) = (signer.issue(spec, &pair.subject_public_key_info()), pair.serialize_pem());
         match leaf.files() {
             CertificateFiles::Pair { certificate, key } => self.with(certificate, public).with(key, private),
@@ -208,7 +208,8 @@ fn every_role_looks_for_leftover_temp_files() {
 
 #[test]
 fn replaceable_file_is_repaired_in_one_step_with_the_reason() {
-    let (machine, other_key) = (Machine::bootstrapped(), KeyPair::generate().unwrap());
+    let (machine, other_key) =
+        (Machine::bootstrapped(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let cases = [
         (machine.with("/etc/.a.kubeboot-new", ""), "remove /etc/.a.kubeboot-new: left half written by a power cut"),
         (machine.without(kubeconfig::KUBELET_PATH), "write /etc/kubernetes/kubelet.conf: missing"),

@@ -156,7 +156,7 @@ mod tests {
     /// Starts a server with the serving certificate of the kubelet of `w-1`.
     fn start_kubelet(authority: &TestAuthority) -> SocketAddr {
         let [_, (_, spec), ..] = build_node_specs("w-1", [127, 0, 0, 1].into(), &[1; 32]);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let pem = authority.issue(&spec, &key.subject_public_key_info());
         let chain = vec![CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
         let builder = ServerConfig::builder_with_provider(tls::build_crypto_provider());

@@ -89,7 +89,7 @@ fn build_request(spec: &CertificateSpec) -> Result<Vec<u8>> {
     for (kind, value) in organizations.chain(uid).chain([(DnType::CommonName, &spec.common_name)]) {
         params.distinguished_name.push(kind, value.as_str());
     }
-    Ok(params.serialize_request(&KeyPair::generate()?)?.der().to_vec())
+    Ok(params.serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?.der().to_vec())
 }
 
 /// The handshake proves the server, and TLS only encrypts.

@@ -92,7 +92,10 @@ fn create_certificates(ca_file: &Path, certificate_file: &Path, key_file: &Path)
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.distinguished_name.push(DnType::CommonName, "the authority of Dex");
-    let (ca, key) = (CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?, KeyPair::generate()?);
+    let (ca, key) = (
+        CertifiedIssuer::self_signed(ca, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    );
     let certificate = CertificateParams::new([GATEWAY_ADDRESS.to_owned()])?.signed_by(&key, &ca)?;
     fs::write(ca_file, ca.pem())?;
     fs::write(certificate_file, certificate.pem())?;
