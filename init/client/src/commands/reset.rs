@@ -122,7 +122,8 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
     };
     let marker = select_reset_marker(keep_volumes);
     let result = json!({"reset": state, "request": marker, "keep-volumes": keep_volumes, "volumes": volumes, "deleted-paths": host_paths, "unlisted-deleted-paths": unlisted, "etcd": etcd, "next-boot": next_boot});
-    let next_steps = if keep_volumes && !outlook.founds_cluster(true) { RETURN_STEPS } else { "" };
+    let can_return = node.outlook.is_none_or(|outlook| outlook.can_return(node.control_plane));
+    let next_steps = if keep_volumes && can_return { RETURN_STEPS } else { "" };
     output::print_result(args.output, &result, &format!("{text}\n{next_steps}"))
 }
 

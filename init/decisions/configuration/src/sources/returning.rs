@@ -69,8 +69,11 @@ impl ResetOutlook {
         keep_volumes && self.knows_control_planes && self.keeps_identity
     }
 
-    pub fn founds_cluster(self, keep_volumes: bool) -> bool {
-        self.role == Some(Role::Init) && !self.awaits_token(keep_volumes)
+    /// Whether the machine can join its cluster again after a reset that keeps its volumes. The only control plane
+    /// leaves none behind.
+    pub fn can_return(self, is_control_plane: bool) -> bool {
+        let founds_cluster = self.role == Some(Role::Init) && !self.awaits_token(true);
+        !founds_cluster && (self.knows_control_planes || !is_control_plane)
     }
 
     pub fn describe(self, keep_volumes: bool) -> &'static str {
@@ -115,6 +118,15 @@ mod tests {
         let (inputs, given) = (read_inputs(sources), [Correction { text: text.to_owned(), unset: Vec::new() }]);
         let kept = keep_identity(&inputs, Some(name), has_others.then_some(&cluster), &given);
         validate_corrected(inputs, &[[kept], given].concat()).unwrap()
+    }
+
+    #[test]
+    fn only_control_plane_has_no_cluster_to_return_to() {
+        for role in [None, Some(Role::Init), Some(Role::ControlPlane)] {
+            let outlook = |knows_control_planes| ResetOutlook { role, knows_control_planes, keeps_identity: true };
+            assert!(outlook(true).can_return(true) && !outlook(false).can_return(true), "{role:?}");
+        }
+        assert!(ResetOutlook { role: Some(Role::Worker), ..ResetOutlook::default() }.can_return(false));
     }
 
     #[test]
