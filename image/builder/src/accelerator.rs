@@ -89,7 +89,10 @@ mod tests {
             probe_unless_cached(&cache, &key, qemu, Path::new("vmlinuz")).map_err(|error| error.to_string())
         };
         let failing = "echo failed to initialize kvm >&2; exit 1";
-        assert_eq!(probe(failing).unwrap_err(), "QEMU ended early; QEMU's last line is \"failed to initialize kvm\"");
+        assert_eq!(
+            probe(failing).unwrap_err(),
+            "QEMU ended early; QEMU's last message is \"failed to initialize kvm\""
+        );
         assert_eq!(probe("for last; do :; done; echo Unable to mount root fs >\"${last#file:}\""), Ok(()));
         assert_eq!(probe(failing), Ok(()));
     }

@@ -121,7 +121,7 @@ fn probe_succeeds_with_a_real_kernel_under_emulation_and_quotes_qemu_without_one
     probe(&fetch_kernel()).unwrap();
     let error = probe(Path::new("/missing/vmlinuz")).unwrap_err().to_string();
     assert!(
-        error.starts_with("QEMU ended early; QEMU's last line is") && error.contains("/missing/vmlinuz"),
+        error.starts_with("QEMU ended early; QEMU's last message is") && error.contains("/missing/vmlinuz"),
         "{error}"
     );
 }

@@ -120,6 +120,6 @@ mod tests {
         };
         assert_eq!(probe("for last; do :; done; echo Unable to mount root fs >${last#file:}"), Ok(()));
         // The first probe's console must not count for the second.
-        assert_eq!(probe("echo no KVM >&2").unwrap_err(), "QEMU ended early; QEMU's last line is \"no KVM\"");
+        assert_eq!(probe("echo no KVM >&2").unwrap_err(), "QEMU ended early; QEMU's last message is \"no KVM\"");
     }
 }

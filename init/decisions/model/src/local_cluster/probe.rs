@@ -74,9 +74,12 @@ impl ProbeWatch {
         };
         let quote = |(source, text): (&str, &str)| {
             let line = text.lines().map(str::trim).rfind(|line| !line.is_empty())?;
-            Some(format!("; {source} last line is {line:?}"))
+            Some(format!("; {source} is {line:?}"))
         };
-        let quotes = [("QEMU's", seen.errors), ("the console's", seen.console)].into_iter().filter_map(quote);
+        // After an error of KVM, QEMU prints the registers, which tell a user nothing.
+        let errors = seen.errors.split_inclusive('\n').find(|line| line.starts_with("KVM")).unwrap_or(seen.errors);
+        let quotes =
+            [("QEMU's last message", errors), ("the console's last line", seen.console)].into_iter().filter_map(quote);
         Some(Err(reason + &quotes.collect::<String>()))
     }
 }
@@ -118,7 +121,12 @@ mod tests {
     fn end_of_qemu_is_a_failure_unless_the_kernel_got_to_its_root() {
         let seen = ProbeObservation { elapsed: Duration::ZERO, has_ended: true, console: "", errors: "a\nno KVM\n\n" };
         let judge = |seen| ProbeWatch::new(Accelerator::Kvm).judge(seen).unwrap();
-        assert_eq!(judge(seen).unwrap_err(), "QEMU ended early; QEMU's last line is \"no KVM\"");
+        assert_eq!(judge(seen).unwrap_err(), "QEMU ended early; QEMU's last message is \"no KVM\"");
+        let dump = ProbeObservation { errors: "KVM internal error. Suberror: 1\nRAX=00\nCode=05 83\n", ..seen };
+        assert_eq!(
+            judge(dump).unwrap_err(),
+            "QEMU ended early; QEMU's last message is \"KVM internal error. Suberror: 1\""
+        );
         assert_eq!(judge(ProbeObservation { console: "VFS: Unable to mount root fs on", ..seen }), Ok(()));
     }
 }
