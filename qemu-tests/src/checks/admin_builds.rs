@@ -39,7 +39,7 @@ pub(super) fn check_macos_build(options: CheckOptions) -> Result<TestCounts> {
     // These values replace the build script of aws-lc-sys, whose library is named after its version.
     let package = capture_output(&mut cargo_command(&["pkgid", "aws-lc-sys"]), "read the version of aws-lc-sys")?;
     let version = package.trim().rsplit('@').next().unwrap_or_default().replace('.', "_");
-    for value in ["rustc-cfg=['universal']", "include=''"] {
+    for value in ["rustc-cfg=['universal','aws_lc_has_native_private_seed']", "include=''"] {
         cargo.arg("--config").arg(format!("target.{MACOS_TARGET}.aws_lc_{version}.{value}"));
     }
     cargo.arg("--config").arg(format!("target.{MACOS_TARGET}.zstd.include=''"));
