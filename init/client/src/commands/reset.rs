@@ -17,9 +17,8 @@ use coordination::node_removal::{describe_reset_host_paths, describe_reset_volum
 use model::etcd::LEARNER_TIMEOUT;
 use model::etcd::quorum::EtcdReport;
 use model::volumes::VolumeFolder;
-use protocol::admin::maintenance::{
-    MaintenanceRequest, ResetAction, ResetTarget, build_rejoin_error, refuse_keeping_volumes,
-};
+use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::reset::{ResetAction, ResetTarget, build_rejoin_error, refuse_keeping_volumes};
 use serde_json::{Value, json};
 
 use crate::commands::target::Target;

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use base::exit::{CommandError, Exit};
 use base::records::ClusterRecord;
 use protocol::admin::inspection::Inspection;
-use protocol::admin::maintenance::{ResetAction, ResetTarget};
+use protocol::admin::reset::{ResetAction, ResetTarget};
 use protocol::admin::{AbortError, AdminRequest};
 
 use crate::answer_sink::AnswerSink;

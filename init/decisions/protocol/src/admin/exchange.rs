@@ -194,7 +194,7 @@ pub fn explain_older_node(request: &AdminRequest, error: CommandError) -> Comman
             (inspection.command_name(), "look into its support bundle (kubeboot support-bundle -o FILE)")
         }
         AdminRequest::Maintenance(MaintenanceRequest::Reset { keep_volumes: true, .. }) => {
-            return crate::admin::maintenance::refuse_keeping_volumes("release");
+            return crate::admin::reset::refuse_keeping_volumes("release");
         }
         AdminRequest::Maintenance(MaintenanceRequest::ResetTarget {} | MaintenanceRequest::Reset { .. }) => {
             ("reset", "delete all its data with kubeboot.reset=CLUSTER-ID on its kernel command line")

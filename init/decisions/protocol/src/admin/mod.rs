@@ -27,6 +27,7 @@ pub mod objects;
 pub mod private_key_file;
 pub mod redact;
 pub mod request;
+pub mod reset;
 pub mod revocations;
 pub mod routing;
 pub mod ssh_agent;

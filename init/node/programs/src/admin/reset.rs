@@ -18,7 +18,7 @@ use node::machine::volume_folders::list_volume_folders;
 use node::release::releases::{load_release_keys, open_release, read_running_os_image};
 use node::state::{ThisNode, never_ready, reset_request};
 use node::upgrade::supervisor_channel::read_release_status;
-use protocol::admin::maintenance::{ResetAction, ResetTarget, build_rejoin_error, refuse_keeping_volumes};
+use protocol::admin::reset::{ResetAction, ResetTarget, build_rejoin_error, refuse_keeping_volumes};
 
 /// Says what a reset would do to this machine.
 pub fn describe_reset(root: &SystemRoot, name: String, control_plane: bool) -> ResetTarget {

@@ -23,7 +23,7 @@ use node::etcd::offline_backup;
 use node::machine::report::gather_report;
 use node::state::ThisNode;
 use protocol::admin::inspection::Inspection;
-use protocol::admin::maintenance::{ResetAction, ResetTarget};
+use protocol::admin::reset::{ResetAction, ResetTarget};
 use protocol::admin::{AbortError, AdminRequest};
 
 use crate::admin::control_plane::ControlPlaneAdmin;

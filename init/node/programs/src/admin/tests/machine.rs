@@ -7,7 +7,8 @@ use node::release::sample::TestMachine;
 use protocol::admin::exchange::{explain_older_node, parse_request};
 use protocol::admin::frame::Frame;
 use protocol::admin::inspection::{Inspection, InspectionOutput};
-use protocol::admin::maintenance::{MaintenanceRequest, ResetAction, ResetTarget};
+use protocol::admin::maintenance::MaintenanceRequest;
+use protocol::admin::reset::{ResetAction, ResetTarget};
 
 use crate::admin::reset::apply_reset_action;
 use crate::admin::tests::*;
