@@ -36,6 +36,10 @@ const MAX_FILE_SIZE: usize = 16 << 20;
 const POD_LOG_LINES: u32 = 2000;
 const MAX_POD_LOG_SIZE: usize = 2 << 20;
 
+const NO_JOURNAL: &str = "The journal was not collected";
+/// journalctl ends with the same code for a missing boot as for any other failure.
+const NO_EARLIER_JOURNAL: &str = "No journal of an earlier boot was collected, which is normal at a first boot";
+
 const NODE_FIELDS: &[&str] =
     &["/metadata/name", "/metadata/labels", "/spec/taints", "/spec/podCIDRs", "/spec/unschedulable", "/status"];
 const POD_FIELDS: &[&str] =
@@ -99,16 +103,16 @@ pub fn write_bundle(
             Err(_) => bundle.add_program_output(name, &kubeboot, &inspection.list_arguments())?,
         }
     }
-    let journal: [(&str, &[&str]); 3] = [
-        ("journal.txt", &["--boot=0", "--lines=50000"]),
-        ("journal-before.txt", &["--boot=-1", "--lines=10000"]),
-        ("kernel.txt", &["--dmesg", "--lines=10000"]),
+    let journal: [(&str, &[&str], &str); 3] = [
+        ("journal.txt", &["--boot=0", "--lines=50000"], NO_JOURNAL),
+        ("journal-before.txt", &["--boot=-1", "--lines=10000"], NO_EARLIER_JOURNAL),
+        ("kernel.txt", &["--dmesg", "--lines=10000"], NO_JOURNAL),
     ];
-    for (name, extra_arguments) in journal {
+    for (name, extra_arguments, summary) in journal {
         let mut text = Vec::new();
         let arguments = ["--no-pager", "--quiet", "--output=short-iso-precise"].iter().chain(extra_arguments);
         let arguments: Vec<String> = arguments.map(|argument| (*argument).to_owned()).collect();
-        let collected = stream_journal("The journal was not collected", programs, &arguments, &mut text);
+        let collected = stream_journal(summary, programs, &arguments, &mut text);
         if let Err(AbortError::Failed(error)) = collected {
             text.extend_from_slice(error.report.to_line().as_bytes());
         }
