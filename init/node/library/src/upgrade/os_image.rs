@@ -18,6 +18,9 @@ use crate::machine::{disk, mounts};
 use crate::release::release_store::replace_link;
 use crate::release::releases;
 
+/// The boot loader sets this variable while it counts the tries of the image that it has started.
+pub const BOOT_COUNT_VARIABLE: &str =
+    "/sys/firmware/efi/efivars/LoaderBootCountPath-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
 /// The two paths that `units/sysupdate.d` names.
 const SOURCE_LINK: &str = "/run/kubeboot/os-image";
 const ESP_MOUNT: &str = "/run/kubeboot/esp";
@@ -114,7 +117,7 @@ impl Drop for Esp {
 
 /// Whether the boot loader has counted this boot as a try of the image.
 pub fn is_boot_counted(root: &SystemRoot) -> bool {
-    files::exists(&root.path("/sys/firmware/efi/efivars/LoaderBootCountPath-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f"))
+    files::exists(&root.path(BOOT_COUNT_VARIABLE))
 }
 
 /// Writes the image at `source` in place of the one that does not run. Its entry has no tries yet. systemd-sysupdate

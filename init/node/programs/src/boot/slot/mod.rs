@@ -24,6 +24,7 @@ use node::machine::event_log::EventWriter;
 use node::machine::mounts;
 use node::release::release_store::{MountRelease, ReleaseStore, StoredRelease};
 use node::release::{release_mount, releases, slot_table};
+use node::upgrade::os_image::is_boot_counted;
 use tracing::{error, info, warn};
 
 pub fn run() -> Exit {
@@ -126,7 +127,9 @@ fn update_table(root: &SystemRoot, release: &StoredRelease) {
         forget_limit_without_data(root, slots);
         let (location, manifest) = (release.location, &release.verified.manifest);
         let emulates = slots.find_emulated_version(location, manifest.version).is_some();
-        if location == ReleaseLocation::Factory && !slots.has_os_image_upgrade() && !emulates {
+        // After a reset, only the boot loader knows that the image is on trial, and the earlier image will run again.
+        let is_installed_image = !slots.has_os_image_upgrade() && !is_boot_counted(root);
+        if location == ReleaseLocation::Factory && is_installed_image && !emulates {
             slots.raise_lowest_allowed(manifest.lowest_allowed.max(ReleaseVersion {
                 patch: 0,
                 build: 0,

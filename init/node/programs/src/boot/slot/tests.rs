@@ -71,6 +71,17 @@ fn installer_changes_the_minor_version_only_of_a_machine_without_a_cluster() {
 }
 
 #[test]
+fn image_whose_trial_a_reset_has_ended_lets_the_earlier_image_run() {
+    let machine = TestMachine::create();
+    machine.write_file(node::upgrade::os_image::BOOT_COUNT_VARIABLE, b"counted");
+    assert_eq!(boot(&machine).unwrap().effective_version().unwrap().minor, 37);
+    // The machine may have begun to join before it returns.
+    machine.write_file(paths::CLUSTER_RECORD, b"{}");
+    machine.write_file(paths::FACTORY_RELEASE, &build_older_minor());
+    assert_eq!(boot(&machine).unwrap().version, "1.36.3-3");
+}
+
+#[test]
 fn factory_release_below_the_lowest_release_is_not_mounted() {
     let machine = TestMachine::create();
     assert_eq!([(); 2].map(|()| boot(&machine).unwrap().boot_count), [1, 2]);
