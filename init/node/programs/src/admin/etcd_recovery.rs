@@ -170,13 +170,15 @@ fn check_cluster_accepts(
     check_keys_fit(root, this_node, addresses)
 }
 
-/// After a reset, the machine runs its OS image's release, whose minor version is `factory`.
+/// After a reset, the machine runs its OS image's release, whose minor version is `factory`. An earlier image from the
+/// installer does not run on the cluster's data, so that reset must be requested first.
 fn advise_on_older_cluster(minor: u32, factory: Option<u32>) -> String {
     match factory == Some(minor) {
         true => format!("{JOIN_ANEW} --change-release"),
         false => format!(
-            "give it an OS image of 1.{minor}, by kubeboot --node ADDRESS rollback --wait or by the installer. Then \
-             {JOIN_ANEW} --change-release"
+            "give it its earlier OS image of 1.{minor}: kubeboot --node ADDRESS rollback --wait. Then {JOIN_ANEW} \
+             --change-release. If it has no such image, request that reset first, without a reboot, and then start the \
+             installer of 1.{minor} and keep /var"
         ),
     }
 }
@@ -218,7 +220,9 @@ mod tests {
     #[test]
     fn reset_after_a_restore_is_advised_only_with_an_image_of_the_cluster() {
         assert!(advise_on_older_cluster(36, Some(36)).starts_with(JOIN_ANEW));
-        assert!(advise_on_older_cluster(36, Some(37)).starts_with("give it an OS image of 1.36"));
+        let advice = advise_on_older_cluster(36, Some(37));
+        let steps = ["OS image of 1.36", "rollback", "reset --keep-volumes", "installer"].map(|step| advice.find(step));
+        assert!(steps[0].is_some() && steps.is_sorted(), "{advice}");
     }
 
     #[test]
