@@ -204,12 +204,22 @@ impl KeyRing {
         !self.old.is_empty() && !self.new.is_empty()
     }
 
-    /// Whether this ring's latest replacement has dropped keys that the other ring still uses, as one from an older backup does.
+    /// Whether this ring uses keys that the other one does not accept, or has dropped keys that the other one uses. A ring
+    /// from an older backup is such a one.
     pub fn has_left_behind(&self, other: &KeyRing) -> bool {
-        let knows_replacement =
-            [other.position(), other.earlier_position].iter().any(|it| it.digest == self.position().digest);
-        let is_later = |key: &SharedKey| other.replaced_at.get(key) < self.replaced_at.get(key);
-        self.stage == KeyStage::Drop && !knows_replacement && self.new.keys().any(is_later)
+        let uses_new_keys = self.stage >= KeyStage::Use;
+        let own = if uses_new_keys { self.position() } else { self.earlier_position };
+        // Neighbouring stages accept each other's keys.
+        let lowest_stage = match own.stage {
+            KeyStage::Old | KeyStage::Trust => return false,
+            KeyStage::Use => KeyStage::Trust,
+            KeyStage::Drop => KeyStage::Use,
+        };
+        let is_later = |(key, time): (&SharedKey, &UnixSeconds)| other.replaced_at.get(key) < Some(time);
+        match [other.position(), other.earlier_position].iter().find(|theirs| theirs.digest == own.digest) {
+            Some(theirs) => theirs.stage < lowest_stage,
+            None => (uses_new_keys && self.is_open()) || self.replaced_at.iter().any(is_later),
+        }
     }
 
     pub fn has_keys_of(&self, stage: KeyStage) -> bool {

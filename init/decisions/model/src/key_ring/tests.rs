@@ -131,6 +131,16 @@ fn ring_of_an_older_backup_is_left_behind_and_one_of_the_same_or_the_next_replac
     let (open, second) = replace(first.clone(), 2, 200);
     // Each machine notes its own time.
     let (next, _) = replace(replace(first.clone(), 2, 190).1, 3, 300);
-    let others = [KeyRing::default(), first, open, second.clone(), next];
-    assert_eq!(others.map(|other| second.has_left_behind(&other)), [true, true, false, false, false]);
+    let [trusting, using, dropping] = [KeyStage::Trust, KeyStage::Use, KeyStage::Drop].map(|stage| {
+        let mut ring = open.clone();
+        ring.enter(stage, [7; 32]);
+        ring
+    });
+    // Each ring is a later state of the cluster than the one before it.
+    let rings = [KeyRing::default(), first, open, trusting, using, dropping, second, next];
+    let left_behind = rings.each_ref().map(|own| rings.iter().filter(|other| own.has_left_behind(other)).count());
+    assert_eq!(left_behind, [0, 1, 1, 1, 3, 4, 4, 4]);
+    for (own, count) in rings.iter().zip(left_behind) {
+        assert!(rings[..count].iter().all(|other| own.has_left_behind(other)));
+    }
 }
