@@ -16,14 +16,16 @@ pub(super) fn judge_version_skew(nodes: &[ClusterNode]) -> Vec<ClusterFinding> {
     let judge = |(node, report): (&ClusterNode, &NodeReport)| {
         let (name, version) = (&node.name, report.version);
         let observed = format!("{name} runs {version}, and a kubelet must not be newer than the API server's {api}");
-        let upgrade = Fix::new(format!("upgrade the cluster to {}. Or ", version.format_minor()));
+        let upgrade = Fix::new(format!("upgrade the cluster to {}", version.format_minor()));
         let fix = match report.effective_version == version {
             true => upgrade
-                .say("run ")
+                .say(". Or run ")
                 .run(format!("kubeboot node drain {name}"))
                 .say(", and then until it has the old release: ")
                 .run_on(Machine::at(node.address), "kubeboot rollback --wait"),
-            false => upgrade.say("give the machine its earlier OS image again, and keep its /var"),
+            // The image's etcd has run on the data, which an earlier etcd may refuse.
+            false if node.is_control_plane => upgrade,
+            false => upgrade.say(". Or give the machine its earlier OS image again, and keep its /var"),
         };
         ClusterFinding::new(Cause::Machine, observed, fix).on_node(name)
     };
@@ -50,8 +52,11 @@ mod tests {
         assert_eq!(count(&[(true, "1.36.3-1"), (false, "1.37.2-1"), (false, "1.36.9-1")]), 1);
         assert_eq!(count(&[(true, "1.36.3-1"), (true, "1.37.2-1"), (false, "1.37.2-1")]), 0);
         assert_eq!(count(&[(false, "1.37.2-1")]), 0);
-        let mut reinstalled = build((true, "1.37.2-1"));
-        reinstalled.report.as_mut().unwrap().effective_version = "1.36.0-0".parse().unwrap();
-        assert!(judge_version_skew(&[reinstalled])[0].fix.to_line().contains("earlier OS image"));
+        for is_control_plane in [true, false] {
+            let mut reinstalled = build((is_control_plane, "1.37.2-1"));
+            reinstalled.report.as_mut().unwrap().effective_version = "1.36.0-0".parse().unwrap();
+            let fix = judge_version_skew(&[reinstalled, build((true, "1.36.3-1"))])[0].fix.to_line();
+            assert_eq!(fix.contains("earlier OS image"), !is_control_plane, "{fix}");
+        }
     }
 }
