@@ -108,7 +108,7 @@ func (p *provisioner) restoreQuotas(volumes []any) {
 		if size, err := readSize(filepath.Dir(data)); err != nil || size != 0 {
 			continue
 		}
-		if err := p.store.ensure(data, volume.Spec.Capacity.Storage().Value()); err != nil {
+		if err := p.store.resize(data, volume.Spec.Capacity.Storage().Value()); err != nil {
 			klog.ErrorS(err, "Cannot give a volume its quota again", "volume", volume.Name)
 		}
 	}
@@ -153,7 +153,7 @@ func (p *provisioner) Provision(_ context.Context, options library.ProvisionOpti
 	}
 	size, path := options.PVC.Spec.Resources.Requests.Storage(), p.store.locate(options.PVName)
 	// Another node may have room, or a disk that works.
-	if err := p.store.ensure(path, size.Value()); err != nil {
+	if err := p.store.create(path, size.Value()); err != nil {
 		return nil, library.ProvisioningReschedule, err
 	}
 	p.keeper.unconfirmed.Store(options.PVName, true)
@@ -222,7 +222,7 @@ func (p *provisioner) grow(ctx context.Context, claim *corev1.PersistentVolumeCl
 		return err
 	}
 	size := claim.Spec.Resources.Requests.Storage()
-	if err := p.store.ensure(data, size.Value()); err != nil {
+	if err := p.store.resize(data, size.Value()); err != nil {
 		return err
 	}
 	patch := func(part string) []byte { return formatCapacityPatch(part, size) }

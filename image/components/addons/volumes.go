@@ -121,8 +121,24 @@ func (s *volumeStore) locate(name string) string {
 	return filepath.Join(s.selectFolder(), name, dataFolder)
 }
 
-// ensure makes a volume, finishes one that was interrupted, or lets one grow.
-func (s *volumeStore) ensure(data string, size int64) error {
+// create makes a volume, or finishes one that was interrupted.
+func (s *volumeStore) create(data string, size int64) error {
+	return s.ensure(data, size, func() error {
+		if err := os.MkdirAll(data, 0o700); err != nil {
+			return err
+		}
+		// A pod of any user may write, as in an emptyDir.
+		return os.Chmod(data, 0o777)
+	})
+}
+
+// resize lets a volume grow, or gives it its quota again. Its mode is its pods' by now.
+func (s *volumeStore) resize(data string, size int64) error {
+	return s.ensure(data, size, func() error { return nil })
+}
+
+// ensure calls makeData once the volume's directory has its project, which the data then inherits.
+func (s *volumeStore) ensure(data string, size int64, makeData func() error) error {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	volume, size := filepath.Dir(data), max(size, minSize)
@@ -144,11 +160,8 @@ func (s *volumeStore) ensure(data string, size int64) error {
 	if err != nil {
 		return err
 	}
-	// A pod of any user may write, as in an emptyDir.
-	if err := os.Mkdir(data, 0o700); err == nil || current == 0 {
-		if err := os.Chmod(data, 0o777); err != nil {
-			return err
-		}
+	if err := makeData(); err != nil {
+		return err
 	}
 	// Inodes are shared like bytes, because etcd needs both.
 	return writeQuota(volume, project, max(size, current), max(minInodes, uint64(size)/place.bytesPerInode))

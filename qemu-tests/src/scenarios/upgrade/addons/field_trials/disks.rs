@@ -167,6 +167,7 @@ fn check_damage(cluster: &mut UpgradeCluster) -> Result<()> {
 
 /// `e2fsck -p` calls this file system clean, and Linux refuses to mount it.
 fn check_damaged_quotas(cluster: &mut UpgradeCluster) -> Result<()> {
+    cluster.kubectl.exec(NAME, &["sh", "-c", "chmod 2750 /data; sync"])?;
     change_while_off(cluster, |disk| {
         let script = "e2fsck -p \"$0\"; inode=$(dumpe2fs -h \"$0\" | sed -n 's/^Project quota inode: *//p'); \
                       debugfs -w -R \"zap_block -f <$inode> 0\" \"$0\"";
@@ -174,7 +175,8 @@ fn check_damaged_quotas(cluster: &mut UpgradeCluster) -> Result<()> {
     })?;
     let named = cluster.run(&["status"], 1, &["FAIL volume-disk", "e2fsck -fy /dev/ubdc"]);
     repair_disk(cluster).and(named)?;
-    await_text(&cluster.kubectl, &["exec", NAME, "--", "df", "-m", "/data"], " 2048 ").map(drop)
+    await_text(&cluster.kubectl, &["exec", NAME, "--", "df", "-m", "/data"], " 2048 ")?;
+    await_text(&cluster.kubectl, &["exec", NAME, "--", "ls", "-ld", "/data"], "drwxr-s---").map(drop)
 }
 
 fn repair_disk(cluster: &mut UpgradeCluster) -> Result<()> {
