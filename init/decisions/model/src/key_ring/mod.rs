@@ -209,9 +209,9 @@ impl KeyRing {
     pub fn has_left_behind(&self, other: &KeyRing) -> bool {
         let uses_new_keys = self.stage >= KeyStage::Use;
         let own = if uses_new_keys { self.position() } else { self.earlier_position };
-        // Neighbouring stages accept each other's keys.
+        // Neighbouring stages accept each other's keys. A replacement that was undone may follow one that was finished.
         let lowest_stage = match own.stage {
-            KeyStage::Old | KeyStage::Trust => return false,
+            KeyStage::Old | KeyStage::Trust => KeyStage::Old,
             KeyStage::Use => KeyStage::Trust,
             KeyStage::Drop => KeyStage::Use,
         };

@@ -144,3 +144,22 @@ fn ring_of_an_older_backup_is_left_behind_and_one_of_the_same_or_the_next_replac
         assert!(rings[..count].iter().all(|other| own.has_left_behind(other)));
     }
 }
+
+#[test]
+fn replacements_that_were_undone_do_not_hide_one_that_was_finished() {
+    let end = |mut ring: KeyRing, old, stage| {
+        prepare(&mut ring, old, false);
+        ring.enter(KeyStage::Trust, [7; 32]);
+        ring.enter(stage, [7; 32]);
+        ring.retire(100);
+        ring
+    };
+    let finished = end(KeyRing::default(), 1, KeyStage::Drop);
+    let undone = end(finished.clone(), 2, KeyStage::Old);
+    let undone_again = end(undone.clone(), 3, KeyStage::Old);
+    let rings = [finished, undone, undone_again];
+    for own in &rings {
+        assert!(own.has_left_behind(&KeyRing::default()));
+        assert!(!rings.iter().any(|other| own.has_left_behind(other)));
+    }
+}
