@@ -101,7 +101,8 @@ fn check_lost_ipv6(
     await_ready_event(&*worker)?;
     await_condition("the worker to name its lost address", || {
         let status = workload::run_on_node(kubectl, Some(WORKER), &["sh", "-c", "kubeboot status; true"]);
-        PollOutcome::from_result(status.and_then(|text| check_contains(&text, &[&format!("no longer has {lost}")])))
+        let expected = ["second-address", &format!("no longer has {lost}")];
+        PollOutcome::from_result(status.and_then(|text| check_contains(&text, &expected)))
     })?;
     let [pod, _] = get_both_families(kubectl, Primary::Ipv4, &format!("pod/web-{FOUNDER}"), ".status.podIPs[*].ip")?;
     let request = ["wget", "-q", "-T", "20", "-O", "-", &format!("http://{pod}/")];

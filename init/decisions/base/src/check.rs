@@ -51,6 +51,8 @@ pub enum CheckId {
     EtcdSpace,
     Authorities,
     Address,
+    /// With dual stack: the machine has the node's address of the other IP family, which etcd and the API don't need.
+    SecondAddress,
     Backup,
     Registration,
     Addons,

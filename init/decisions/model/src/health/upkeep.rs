@@ -74,14 +74,23 @@ pub fn check_authorities(certificates: &[CertificateStatus], now: UnixSeconds) -
 
 /// Checks that the machine still has the address that the node's programs use.
 pub fn check_address(name: &str, address: IpAddr, is_assigned: bool) -> Outcome {
-    match is_assigned {
-        true => Ok(format!("the machine has {address}")),
-        false => Err(Problem::new(
-            format!("the machine no longer has {address}"),
-            Fix::new("give it that address again, or let the node take the new one: ")
-                .run_on("NEW-ADDRESS", format!("kubeboot node reboot {name} --without-drain --force")),
-        )),
-    }
+    let observed = describe_address(address, is_assigned);
+    let fix = Fix::new("give it that address again, or let the node take the new one: ")
+        .run_on("NEW-ADDRESS", format!("kubeboot node reboot {name} --without-drain --force"));
+    if is_assigned { Ok(observed) } else { Err(Problem::new(observed, fix)) }
+}
+
+/// Checks the address of the second IP family. Without it, the node is still reached and may hold a vote of etcd, so the
+/// fix skips no guard of a reboot.
+pub fn check_second_address(name: &str, address: IpAddr, is_assigned: bool) -> Outcome {
+    let observed = describe_address(address, is_assigned);
+    let fix = Fix::new("give it that address again. Or give it another of that family, and let the node take it: ")
+        .run_here(format!("kubeboot node reboot {name}"));
+    if is_assigned { Ok(observed) } else { Err(Problem::new(observed, fix)) }
+}
+
+fn describe_address(address: IpAddr, is_assigned: bool) -> String {
+    format!("the machine {} {address}", if is_assigned { "has" } else { "no longer has" })
 }
 
 /// Checks the add-ons' pods on this node. None if it has none. `uptime` is in seconds.
@@ -168,6 +177,14 @@ mod tests {
         assert!(check_authorities(&certificates, 0).unwrap().is_ok());
         assert!(check_authorities(&certificates, 40 * DAY).unwrap().unwrap_err().contains("etcd-ca, ends in 360 days"));
         assert_eq!(check_authorities(&certificates[..1], 0), None);
+    }
+
+    #[test]
+    fn lost_second_address_forces_no_reboot() {
+        let check = |is_assigned| check_second_address("cp-1", "fd77::11".parse().unwrap(), is_assigned);
+        assert_eq!(check(true).unwrap(), "the machine has fd77::11");
+        let text = check(false).unwrap_err().to_string();
+        assert!(text.contains("no longer has fd77::11") && text.ends_with("kubeboot node reboot cp-1"), "{text}");
     }
 
     #[test]

@@ -30,17 +30,16 @@ pub(super) fn run_checks(
     api: Option<&ApiClient>,
 ) -> Vec<HealthCheckResult> {
     let (node, is_control_plane) = (&this_node.node, this_node.is_control_plane());
-    let lost = node.addresses().into_iter().find(|address| !tcp::has_address(*address));
+    let address = upkeep::check_address(&node.name, node.address, tcp::has_address(node.address));
+    let second = node.second_address.map(|it| upkeep::check_second_address(&node.name, it, tcp::has_address(it)));
     let tpm_problem = files::read_optional(&root.path(TPM_PROBLEM_FILE)).ok().flatten();
     let results = [
         name_outcome(CheckId::Disk, measure_disk_space(root).ok().map(|it| upkeep::check_disk(it, is_control_plane))),
         name_outcome(CheckId::Tpm, tpm_problem.map(|it| Err(explain_missing_tpm(&String::from_utf8_lossy(&it))))),
         name_outcome(CheckId::EtcdSpace, is_control_plane.then(|| check_etcd(root, this_node, status)).flatten()),
         name_outcome(CheckId::Authorities, upkeep::check_authorities(&status.certificates, status.now)),
-        name_outcome(
-            CheckId::Address,
-            Some(upkeep::check_address(&node.name, lost.unwrap_or(node.address), lost.is_none())),
-        ),
+        name_outcome(CheckId::Address, Some(address)),
+        name_outcome(CheckId::SecondAddress, second),
         name_outcome(CheckId::Backup, api.filter(|_| is_control_plane).and_then(|api| check_backups(api, status.now))),
         name_outcome(CheckId::Registration, api.and_then(|api| check_registration(root, api, &node.name))),
     ];
