@@ -25,6 +25,8 @@ pub enum OrphanRefusal {
     UnfitClaim(String),
     #[error("the claim {0} names this folder as its volume, and a pod may use it")]
     StillClaimed(String),
+    #[error("the folder {0} has lost its quota, so the size for a new claim is not known")]
+    UnknownSize(String),
 }
 
 impl OrphanRefusal {
@@ -41,6 +43,9 @@ impl OrphanRefusal {
             }
             Self::UnfitClaim(_) => "wait until it is gone, or name another with --claim.",
             Self::StillClaimed(_) => "adopt the folder for that claim, or delete the claim first.",
+            Self::UnknownSize(_) => {
+                "create the claim yourself, large enough for the folder's data and without a pod, and repeat this command."
+            }
         }
     }
 }
@@ -87,9 +92,12 @@ impl Orphan {
         json!({SELECTED_NODE: self.node, SELECTED_PROVISIONER: PROVISIONER})
     }
 
-    /// Builds a new claim that takes no other volume.
-    pub fn build_claim(&self, name: &str) -> Value {
-        json!({
+    /// Builds a new claim that takes no other volume. Its size becomes the folder's quota, so it must be known.
+    pub fn build_claim(&self, name: &str) -> Result<Value, OrphanRefusal> {
+        if self.folder.size.is_none() {
+            return Err(OrphanRefusal::UnknownSize(self.folder.name.clone()));
+        }
+        Ok(json!({
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
             "metadata": {"name": name, "annotations": self.build_claim_annotations()},
@@ -99,7 +107,7 @@ impl Orphan {
                 "storageClassName": CLASS,
                 "volumeName": self.folder.name,
             },
-        })
+        }))
     }
 
     /// Builds the merge patch after which an existing claim takes no other volume.

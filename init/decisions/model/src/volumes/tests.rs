@@ -139,3 +139,13 @@ fn only_an_orphaned_folder_is_adopted_or_deleted() {
         build_patch(json!({"volumeName": "pvc-7"})).is_err() && build_patch(json!({"volumeMode": "Block"})).is_err()
     );
 }
+
+#[test]
+fn folder_without_a_quota_gets_no_claim_of_a_guessed_size() {
+    let build_claim = |size| {
+        let inventory = build_inventory(vec![VolumeFolder { size, ..build_folder("pvc-1", true) }], Vec::new());
+        orphans::Orphan::find(&inventory, "w-1", "pvc-1").unwrap().build_claim("db")
+    };
+    assert_eq!(build_claim(Some(1 << 30)).unwrap()["spec"]["resources"]["requests"]["storage"], "1048576Ki");
+    assert_eq!(build_claim(None), Err(orphans::OrphanRefusal::UnknownSize("pvc-1".to_owned())));
+}

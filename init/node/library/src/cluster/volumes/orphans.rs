@@ -38,7 +38,7 @@ pub fn adopt_folder(
     let path = format!("{claims}/{name}");
     let answer = match api.read_optional::<PersistentVolumeClaim>(&path).context("read the claim")? {
         Some(claim) => api.merge_patch(&path, &orphan.build_claim_patch(&claim)?),
-        None => api.post(&claims, &orphan.build_claim(name)),
+        None => api.post(&claims, &orphan.build_claim(name)?),
     };
     let claim: PersistentVolumeClaim =
         serde_json::from_value(answer.context("write the claim")?).context("read the claim")?;
