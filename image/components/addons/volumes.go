@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"math/rand/v2"
 	"os"
@@ -123,13 +124,24 @@ func (s *volumeStore) locate(name string) string {
 
 // create makes a volume, or finishes one that was interrupted.
 func (s *volumeStore) create(data string, size int64) error {
-	return s.ensure(data, size, func() error {
-		if err := os.MkdirAll(data, 0o700); err != nil {
-			return err
-		}
-		// A pod of any user may write, as in an emptyDir.
-		return os.Chmod(data, 0o777)
-	})
+	return s.ensure(data, size, func() error { return createDataFolder(data) })
+}
+
+// createDataFolder lets a pod of any user write, as in an emptyDir. After a restore of etcd, a claim may get the folder
+// that it had before. If that has files, it keeps the mode that its pods gave it.
+func createDataFolder(data string) error {
+	if err := os.MkdirAll(data, 0o700); err != nil {
+		return err
+	}
+	folder, err := os.Open(data)
+	if err != nil {
+		return err
+	}
+	defer folder.Close()
+	if _, err := folder.Readdirnames(1); !errors.Is(err, io.EOF) {
+		return err
+	}
+	return folder.Chmod(0o777)
 }
 
 // resize lets a volume grow, or gives it its quota again. Its mode is its pods' by now.

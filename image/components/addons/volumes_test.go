@@ -135,3 +135,20 @@ func TestRecordsAreReadAsInTheirFrozenSample(t *testing.T) {
 		t.Errorf("read %v", found)
 	}
 }
+
+func TestOnlyAnEmptyVolumeBecomesWritableForEverybody(t *testing.T) {
+	p := createDirectories(t, "pvc-used/data/table", "pvc-interrupted/data")
+	for name, want := range map[string]fs.FileMode{"pvc-used": 0o700, "pvc-interrupted": 0o777, "pvc-new": 0o777} {
+		data := p.store.locate(name)
+		if err := createDataFolder(data); err != nil {
+			t.Fatal(err)
+		}
+		info, err := os.Stat(data)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := info.Mode().Perm(); got != want {
+			t.Errorf("%s has the mode %v, expected %v", name, got, want)
+		}
+	}
+}
