@@ -100,8 +100,7 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
     } else if args.reboot {
         (ResetAction::Reboot, "now", format!("{machine} restarts, and is reset."))
     } else {
-        let flag = if keep_volumes { " --keep-volumes" } else { "" };
-        let choices = format!("To restart it now: {command}{flag} --reboot\nTo cancel the reset: {command} --cancel");
+        let choices = describe_choices(&command, args);
         (ResetAction::Request, "at-next-start", format!("{machine} will be reset when it starts next.\n{choices}"))
     };
     let etcd = match target.node() {
@@ -124,6 +123,13 @@ fn request_reset(args: &Args, target: &Target) -> Result<(), CommandError> {
     let can_return = node.outlook.is_none_or(|outlook| outlook.can_return(node.control_plane));
     let next_steps = if keep_volumes && can_return { RETURN_STEPS } else { "" };
     output::print_result(args.output, &result, &format!("{text}\n{next_steps}"))
+}
+
+/// Says how to go on after a request. The restart is a request too, so it needs the same flags.
+fn describe_choices(command: &str, args: &Args) -> String {
+    let flags = [(args.keep_volumes, " --keep-volumes"), (args.change_release, " --change-release")];
+    let flags: String = flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect();
+    format!("To restart it now: {command}{flags} --reboot\nTo cancel the reset: {command} --cancel")
 }
 
 /// Waits until a control plane that had left etcd has a vote again. Its agent restarts meanwhile.
@@ -173,4 +179,20 @@ fn ask_for_confirmation(machine: &str) -> Result<bool, HostError> {
          A reset can't be undone.\n"
     );
     output::ask_for_word(&question, "reset")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn restart_repeats_the_flags_of_the_request() {
+        for request in ["reset", "reset --keep-volumes", "reset --keep-volumes --change-release"] {
+            let matches = Args::augment_args(clap::Command::new("reset")).get_matches_from(request.split(' '));
+            let text = describe_choices("reset", &Args::from_arg_matches(&matches).unwrap());
+            assert!(text.contains(&format!(": {request} --reboot\n")) && text.ends_with(": reset --cancel"), "{text}");
+        }
+    }
 }
