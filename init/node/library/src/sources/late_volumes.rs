@@ -13,6 +13,9 @@ use crate::machine::is_udev_busy;
 /// How long a new machine waits for a volume while it has a reason to expect one.
 pub const VOLUME_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// How long after a USB hub or device the kernel may find the next one. It powers, debounces and resets each port.
+const USB_SETTLE_TIME: Duration = Duration::from_secs(2);
+
 /// What the console says when a volume is noticed.
 pub const NEW_VOLUME_NOTE: &str = "a user-data volume has appeared: the settings are read again";
 
@@ -64,13 +67,30 @@ pub fn find_volume_hint(root: &SystemRoot) -> Option<VolumeHint> {
     };
     if !list_volumes(root).is_empty() {
         None
-    } else if is_usb_storage_pending(root) || is_udev_busy(root) || find_unprobed_device(root).is_some() {
+    } else if is_probing(root) {
         Some(VolumeHint::Probing)
     } else if ["/proc/cmdline", "/sys/class/dmi/id/product_serial"].iter().any(names_data_source) {
         Some(VolumeHint::DataSource)
     } else {
         read_udev_records(root).any(is_empty_drive).then_some(VolumeHint::EmptyDrive)
     }
+}
+
+/// Asks in the order in which a device passes the stages, so that it can't slip between two questions.
+fn is_probing(root: &SystemRoot) -> bool {
+    is_udev_busy(root)
+        || has_new_usb_device(root)
+        || is_usb_storage_pending(root)
+        || find_unprobed_device(root).is_some()
+}
+
+/// Whether a USB bus may still be enumerated. Until the kernel has reset a port, nothing shows what is plugged into it.
+fn has_new_usb_device(root: &SystemRoot) -> bool {
+    let devices = files::list_directory(&root.path("/sys/bus/usb/devices")).unwrap_or_default();
+    devices
+        .iter()
+        .filter_map(|device| fs::read_to_string(device.join("power/connected_duration")).ok()?.trim().parse().ok())
+        .any(|milliseconds| Duration::from_millis(milliseconds) < USB_SETTLE_TIME)
 }
 
 /// Whether a USB stick has no block device yet. Its driver waits a second before it asks, and udev is idle meanwhile.
@@ -108,6 +128,9 @@ mod tests {
         let drive = "/run/udev/data/b11:0";
         assert_eq!(write(drive, "E:ID_CDROM=1\n"), (Some(VolumeHint::EmptyDrive), false));
         assert_eq!(write(drive, "E:ID_CDROM=1\nE:ID_CDROM_MEDIA=1\nE:ID_FS_LABEL=tools\n"), (None, false));
+        let hub_age = "/sys/bus/usb/devices/usb1/power/connected_duration";
+        assert_eq!(write(hub_age, "330\n"), (Some(VolumeHint::Probing), false));
+        assert_eq!(write(hub_age, "2000\n"), (None, false));
         assert_eq!(write("/proc/cmdline", "ro ds=nocloud\n"), (Some(VolumeHint::DataSource), false));
         assert_eq!(write("/sys/bus/usb/devices/1-1:1.0/bInterfaceClass", "08\n"), (Some(VolumeHint::Probing), false));
         assert_eq!(write(drive, "E:ID_FS_LABEL=cidata\nE:ID_FS_UUID=1\n"), (None, true));
