@@ -9,9 +9,10 @@ use common::sys::root::SystemRoot;
 use coordination::fencing::build_fence_patch;
 use model::cluster_records::NEVER;
 use model::cluster_records::fleet::absence::{Absences, MAX_ABSENCE, MAX_OBSERVATION_GAP};
-use model::cluster_records::fleet::make_unique_name;
+use model::cluster_records::fleet::{forgotten, make_unique_name};
 use model::cluster_records::statement::NodeStatement;
 use model::kubernetes::network::count_node_blocks;
+use node::api_client::config_maps::CONFIG_MAPS_PATH;
 use node::api_client::{ApiClient, RenewableApiClient};
 use node::cluster::fleet::{forget_gone_workers, observe_fleets};
 use node::sample_cluster::{create_admin_client, create_founder, start_etcd_and_api_server, wait_for_api};
@@ -196,9 +197,11 @@ fn check_forgotten_worker_returns(cluster: &mut Cluster, this_node: &ThisNode) {
     worker.enrol(&cluster.server, Credential::NodeKey(this_node.cluster.clone())).unwrap();
     cluster.register(worker);
     cluster.assert_knows(&[]);
-    // Without a valid statement, it needs the token.
+    // Once its statement and the cluster's note of its key have expired, it needs the token.
     let mut worker = Worker { statement: None, ..cluster.switch_off_oldest() };
     cluster.look_for(MAX_ABSENCE);
+    let note = format!("{CONFIG_MAPS_PATH}/{}", forgotten::format_object_name(&worker.name));
+    assert!(cluster.api.delete(&note).unwrap());
     assert!(worker.enrol(&cluster.server, Credential::NodeKey(this_node.cluster.clone())).is_err());
     worker.enrol(&cluster.server, Credential::Token(cluster.token.clone())).unwrap();
     cluster.register(worker);
