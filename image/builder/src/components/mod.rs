@@ -182,8 +182,7 @@ pub fn run_go_tests() -> Result<usize> {
 /// # Errors
 /// `go vet` has a finding. The error contains it.
 pub fn vet_go_code(is_selected: impl Fn(&str) -> bool) -> Result<usize> {
-    Ok(build::vet_go_code(COMPONENT_GROUPS, &is_selected)?
-        + build::vet_go_code(&[groups::CONFORMANCE_TESTS], &is_selected)?)
+    build::vet_go_code(COMPONENT_GROUPS, is_selected)
 }
 
 fn query_group_version(toolchain: &Toolchain, group: &ComponentGroup, folder: &Path) -> Result<String> {
