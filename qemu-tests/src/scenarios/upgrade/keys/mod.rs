@@ -19,7 +19,7 @@ use crate::wait::{CONDITION_TIMEOUT, POLL_INTERVAL, PollOutcome, await_condition
 
 const POWER_CUTS: usize = 10;
 /// About as long as a control plane's step takes.
-const LATEST_CUT_MILLISECONDS: u64 = 140_000;
+const LATEST_CUT_MILLISECONDS: u64 = 80_000;
 
 impl UpgradeCluster<'_, '_> {
     /// Repeats a command until the founder takes it. A machine without power stays off meanwhile.
@@ -241,7 +241,7 @@ fn cut_power_of_holders(cluster: &mut UpgradeCluster, cuts: &mut usize) -> Resul
         let Some(holder) = find_holder(&view).map(|index| &view.rollout.nodes[index]) else { break };
         let is_founder = holder.name == "founder";
         // The moment is a part of the test's input, so this waits for no condition.
-        let delay = cluster.env.random.next_in_range(0..LATEST_CUT_MILLISECONDS / if is_founder { 1 } else { 7 });
+        let delay = cluster.env.random.next_in_range(0..LATEST_CUT_MILLISECONDS / if is_founder { 1 } else { 4 });
         std::thread::sleep(Duration::from_millis(delay));
         (*cuts, last_event) = (*cuts + 1, find_event(&view));
         println!("       cut {cuts}: {} at {:?}, {delay} ms after \"{}\"", holder.name, view.stage, holder.progress);
