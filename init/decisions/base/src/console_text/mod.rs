@@ -126,13 +126,26 @@ pub fn replace_control_characters(text: &str) -> String {
 const MAX_TEXT_LENGTH: usize = 600;
 /// How many characters of a problem stay before a fix of any length.
 const MIN_PROBLEM_LENGTH: usize = 100;
+/// Stands for what was cut, so that a part of a list is not taken for all of it.
+const CUT_MARK: &str = " [...]";
 
-/// Makes a text from outside fit for a stored record, and for a terminal. If it ends with a fix, the problem before
-/// that is cut first.
+/// Makes a text from outside fit for a stored record, and for a terminal.
 pub fn limit_text(text: &str) -> String {
+    replace_control_characters(&shorten_text(text, MAX_TEXT_LENGTH))
+}
+
+/// Cuts a text to `max_length` characters, and marks where. If it ends with a fix, the problem before that is cut first.
+pub fn shorten_text(text: &str, max_length: usize) -> String {
     let (problem, fix) = crate::fix::sentences::split_before_last_fix(text);
-    let room = MAX_TEXT_LENGTH.saturating_sub(fix.chars().count()).max(MIN_PROBLEM_LENGTH);
-    replace_control_characters(&problem.chars().take(room).chain(fix.chars()).take(MAX_TEXT_LENGTH).collect::<String>())
+    let room = max_length.saturating_sub(fix.chars().count()).max(MIN_PROBLEM_LENGTH);
+    cut_end(&(cut_end(problem, room) + fix), max_length)
+}
+
+fn cut_end(text: &str, max_length: usize) -> String {
+    if text.chars().nth(max_length).is_none() {
+        return text.to_owned();
+    }
+    text.chars().take(max_length.saturating_sub(CUT_MARK.len())).chain(CUT_MARK.chars()).collect()
 }
 
 #[cfg(test)]

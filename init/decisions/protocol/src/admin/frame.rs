@@ -4,6 +4,7 @@
 //! JSON, so that later releases can extend them. Answers are bytes that the client passes on as they arrive.
 
 use base::codec::DecodeError;
+use base::console_text::shorten_text;
 use base::exit::CommandError;
 
 /// The format version, a frame's first byte.
@@ -48,11 +49,7 @@ pub enum Frame {
 
 /// Truncates the texts to what fits on a screen. Their JSON then always fits in a frame.
 fn truncate_error(mut error: CommandError) -> CommandError {
-    let truncate = |text: &mut String| {
-        if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_LENGTH) {
-            text.truncate(end);
-        }
-    };
+    let truncate = |text: &mut String| *text = shorten_text(text, MAX_TEXT_LENGTH);
     [&mut error.report.summary, &mut error.report.state].into_iter().for_each(truncate);
     for list in [&mut error.report.reasons, &mut error.report.fix] {
         list.truncate(MAX_LIST_LENGTH);

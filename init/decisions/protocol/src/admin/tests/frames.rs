@@ -192,6 +192,15 @@ fn frames_are_limited_by_kind() {
     assert!(matches!(truncated, Ok(Frame::Failed(_))), "{truncated:?}");
 }
 
+#[test]
+fn long_reason_keeps_its_fix_and_shows_the_cut() {
+    let reason = format!("1.38.0-1 drops {}. Fix: migrate or delete these objects", ["team/object"; 60].join(", "));
+    let frame = Frame::Failed(CommandError::new(Exit::Rejected, "refused", reason, "fix")).encode().unwrap();
+    let Ok(Frame::Failed(error)) = Frame::decode(&frame) else { panic!("no error") };
+    assert!(error.report.reasons[0].ends_with(" [...]. Fix: migrate or delete these objects"), "{error:?}");
+    assert_eq!(error.report.reasons[0].len(), 500);
+}
+
 proptest! {
     #[test]
     fn answers_are_reassembled_from_frames(bytes in prop::collection::vec(any::<u8>(), 0..100_000)) {
