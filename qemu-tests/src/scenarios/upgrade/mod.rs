@@ -25,6 +25,7 @@ mod outside_programs;
 mod power_cuts;
 mod recording;
 mod settings;
+mod slow_link;
 mod story;
 pub(super) mod surroundings;
 mod test_releases;
@@ -229,6 +230,7 @@ pub const SCENARIOS: &[Scenario] = &[
         3,
         order::check_lease_and_failure,
     ),
+    define_rollouts("Cluster upgrade: a worker on a slow link continues its transfer", 2, slow_link::check_transfer),
     define(
         "Cluster upgrade: a channel and a window work unattended, and a rolled-back release stays away",
         2,

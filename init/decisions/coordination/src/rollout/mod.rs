@@ -14,6 +14,7 @@
 //! The cluster's [`settings`] and the [`replacement`] of its keys use the same object, scheduler, leases and reports.
 
 pub mod advice;
+pub mod attempts;
 pub(crate) mod catch_up;
 pub mod commands;
 pub mod config;

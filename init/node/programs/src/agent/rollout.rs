@@ -19,6 +19,7 @@ use base::release::manifest::Digest;
 use common::sys::error::{Context, HostError};
 use common::sys::root::SystemRoot;
 use common::sys::{clock, files, supervise, wait};
+use coordination::rollout::attempts::{RETRY_LIMIT, StepAttempts};
 use coordination::rollout::config::OS_IMAGE_KEY;
 use coordination::rollout::holder::judge_step;
 use coordination::rollout::object::{self, UpgradeObject};
@@ -57,8 +58,6 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Each lease that ends wakes all control planes, so without this pause a large cluster would be listed all the time.
 const PAUSE_PER_LISTED_NODE: Duration = Duration::from_millis(5);
 const CHANNEL_INTERVAL: Duration = Duration::from_secs(3600);
-/// How long a step may keep failing to begin or to end before it stops the rollout.
-const RETRY_LIMIT: Duration = Duration::from_secs(120);
 
 pub(super) fn start_threads(agent: &Agent<'_>) -> Result<(), HostError> {
     let server_root = agent.root.clone();
@@ -108,8 +107,8 @@ struct Memory {
     /// The configuration and the number of the rollout with which the channel was last read.
     channel_inputs: (BTreeMap<String, String>, Option<u64>),
     next_channel_check: Duration,
-    /// A lease whose step has not begun, why, and since when errors are the cause.
-    hindrance: Option<(u64, StepProgress, Duration)>,
+    /// Those of the last lease whose step did not begin at once.
+    attempts: Option<StepAttempts>,
     /// The stage of the node's keys and the cluster's replacement for which all that follows was last done.
     settled_keys: Option<(KeyPosition, Option<KeyRollout>)>,
     last_key_problem: LastMessage,
@@ -336,18 +335,16 @@ impl Participant {
             let is_busy = !report.is_settled;
             return self.publish_report(api, report).map(|()| is_busy);
         };
-        let (hindrance, since) = match self.memory.hindrance.clone() {
-            Some((number, progress, since)) if number == lease.number => (progress, since),
-            _ => (StepProgress::Working("preparing".to_owned()), clock::monotonic()),
-        };
-        let is_working = matches!(progress.as_ref().unwrap_or(&hindrance), StepProgress::Working(_));
+        let earlier = self.memory.attempts.clone().filter(|it| it.lease == lease.number);
+        let attempts = earlier.unwrap_or_else(|| StepAttempts::start(lease.number, clock::monotonic()));
+        let is_working = matches!(progress.as_ref().unwrap_or(&attempts.progress), StepProgress::Working(_));
         let begins = progress.is_none() && is_working;
-        report.lease = Some((lease.number, progress.unwrap_or(hindrance)));
+        report.lease = Some((lease.number, progress.unwrap_or_else(|| attempts.progress.clone())));
         self.publish_report(api, report)?;
         // The lease is read again after the report, so that it is not put off while this node acts on it.
         let state = if begins { store::read_object(api)?.state } else { return Ok(is_working) };
         if state.may_begin(&self.this_node.node.name, lease) {
-            self.begin_step(api, &state, lease, since);
+            self.begin_step(api, &state, lease, attempts);
         }
         Ok(is_working)
     }
@@ -394,7 +391,7 @@ impl Participant {
         Ok(())
     }
 
-    fn begin_step(&mut self, api: &ApiClient, state: &UpgradeState, lease: &UpgradeLease, since: Duration) {
+    fn begin_step(&mut self, api: &ApiClient, state: &UpgradeState, lease: &UpgradeLease, attempts: StepAttempts) {
         let keys = state.keys.as_ref().filter(|_| lease.step.kind() == RolloutKind::Keys);
         let begun = match (&state.settings, &state.rollout) {
             _ if keys.is_some() => keys
@@ -407,16 +404,12 @@ impl Participant {
             (_, rollout) => rollout.iter().try_for_each(|rollout| steps::begin_step(&self.root, rollout, lease)),
         };
         let Err(hindrance) = begun else { return };
-        let (now, describe) = (clock::monotonic(), |error: HostError| limit_text(&error.to_string()));
-        self.memory.hindrance = Some(match hindrance {
-            StepHindrance::Refused(progress) => (lease.number, progress, now),
-            StepHindrance::Waiting(error) => {
-                (lease.number, StepProgress::Working(describe(error.context("waiting"))), now)
-            }
-            StepHindrance::Error(error) if now < since + RETRY_LIMIT => {
-                (lease.number, StepProgress::Working(describe(error)), since)
-            }
-            StepHindrance::Error(error) => (lease.number, StepProgress::Failed(describe(error)), now),
+        let now = clock::monotonic();
+        self.memory.attempts = Some(match hindrance {
+            StepHindrance::Refused(progress) => attempts.note_refusal(progress),
+            StepHindrance::Waiting(error) => attempts.note_wait(&error.context("waiting").to_string(), now),
+            StepHindrance::Error(error) => attempts.note_error(&error.to_string(), now),
+            StepHindrance::Interrupted { error, copied } => attempts.note_interruption(&error.to_string(), copied, now),
         });
         wait::sleep(BUSY_INTERVAL * 8);
     }

@@ -17,6 +17,7 @@ use coordination::rollout::report::StepProgress;
 use coordination::rollout::{Rollout, UpgradeLease};
 use model::etcd::snapshots::SnapshotKind;
 use model::kubernetes::static_pods::list_feature_gates;
+use model::preflight::format_size;
 use model::slots::ReleaseLocation;
 use model::slots::minor::MinorStep;
 use model::upgrade::UpgradeOptions;
@@ -29,7 +30,8 @@ use crate::etcd::{self, snapshots};
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::release_store::ReleaseStore;
 use crate::release::releases::{self, locate_release_file};
-use crate::release::{slot_table, staging};
+use crate::release::slot_table;
+use crate::release::staging::{self, CopyError};
 use crate::state::ThisNode;
 use crate::upgrade::cluster::distribution::PeerDownload;
 use crate::upgrade::cluster::rollout::join_refusals;
@@ -47,6 +49,8 @@ pub enum StepHindrance {
     Waiting(HostError),
     /// Another attempt may succeed.
     Error(HostError),
+    /// Another attempt continues the transfer after the `copied` bytes.
+    Interrupted { error: HostError, copied: u64 },
     /// Another attempt would end the same way.
     Refused(StepProgress),
 }
@@ -99,7 +103,9 @@ fn install_file(
     }
     let keys = releases::load_release_keys(root)?;
     let (local, mut errors) = (LocalBlocks::collect(root, &keys), Vec::new());
-    let install_from = |address: IpAddr| {
+    // How many of how many bytes an interrupted transfer has left on the disk.
+    let mut kept = None;
+    let mut install_from = |address: IpAddr| {
         let reader: Box<dyn RangeReader> = match address == this_node.node.address {
             true => Box::new(File::open(locate_release_file(root, digest)).map_err(HostError::from)?),
             false => Box::new(PeerDownload::connect(root, (address, ports::DISTRIBUTION).into(), digest)?),
@@ -110,7 +116,13 @@ fn install_file(
         if !plan.refusals.is_empty() {
             return Err(refuse_step(join_refusals(&plan.refusals)));
         }
-        let fetched = incoming.copy_to_disk(root, &local, &mut |_, _| Ok(())).map_err(HostError::unexpected)?;
+        let mut reached = None;
+        let copy = incoming.copy_to_disk(root, &local, &mut |done, total| {
+            reached = Some((done, total));
+            Ok(())
+        });
+        kept = reached.filter(|_| matches!(copy, Err(CopyError::Interrupted(_))));
+        let fetched = copy.map_err(HostError::unexpected)?;
         requests::request_upgrade(root, &incoming.release, &plan, REQUESTER, fetched).map(drop).map_err(refuse_step)
     };
     for address in &lease.sources {
@@ -122,7 +134,10 @@ fn install_file(
             result => return result,
         }
     }
-    Err(HostError::Several(errors).context("no node has passed the file on").into())
+    let errors = HostError::Several(errors);
+    let Some((copied, total)) = kept else { return Err(errors.context("no node has passed the file on").into()) };
+    let error = errors.context(format!("{} of {} have arrived", format_size(copied), format_size(total)));
+    Err(StepHindrance::Interrupted { error, copied })
 }
 
 fn request_minor_step(

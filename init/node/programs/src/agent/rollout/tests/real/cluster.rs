@@ -203,7 +203,7 @@ impl TestNode {
     fn run_until(&mut self, condition: &str, is_met: impl Fn(&Self) -> bool) {
         wait_for(condition, || {
             self.run_if_woken();
-            is_met(self).then_some(()).ok_or_else(|| format!("{:?}", self.agent.memory.hindrance))
+            is_met(self).then_some(()).ok_or_else(|| format!("{:?}", self.agent.memory.attempts))
         });
     }
 

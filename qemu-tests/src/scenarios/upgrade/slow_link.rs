@@ -1,0 +1,39 @@
+//! A worker fetches a release over a link on which that takes longer than one connection between nodes may last.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+
+use anyhow::Result;
+use base::ports;
+use base::token::NodeRole;
+use image_builder::cache::Cache;
+use image_builder::release::build_test_release;
+use image_builder::signing_keys::SigningKeyStore;
+
+use crate::scenario::TestEnvironment;
+use crate::scenarios::upgrade::cluster::UpgradeCluster;
+use crate::scenarios::upgrade::test_releases::describe_build;
+
+/// The release has so many random bytes, which the worker can't find in its own files.
+const BALLAST_LENGTH: u64 = 80 << 20;
+/// At this rate, they take more than eleven minutes.
+const KIB_PER_SECOND: u32 = 120;
+
+pub(super) fn check_transfer(env: &mut TestEnvironment) -> Result<()> {
+    let (release, ballast, cache) = (env.folder.join("new.release"), env.folder.join("ballast"), Cache::open()?);
+    io::copy(&mut File::open("/dev/urandom")?.take(BALLAST_LENGTH), &mut File::create(&ballast)?)?;
+    build_test_release(&cache, &describe_build(2), &SigningKeyStore::open(&cache)?, &release, |files| {
+        files.insert("bin/kubeboot".to_owned(), env.checkout_lab().kubeboot.clone());
+        files.insert("ballast".to_owned(), ballast);
+    })?;
+    let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
+    cluster.run_script(&format!(
+        "nft 'add table inet slow; add chain inet slow input {{ type filter hook input priority 0; }}; \
+         add rule inet slow input tcp sport {} limit rate over {KIB_PER_SECOND} kbytes/second drop'",
+        ports::DISTRIBUTION
+    ))?;
+    let expected = ["MiB have arrived", "node-1: install is done", "has ended"];
+    let output = cluster.upgrade_cluster(&release.to_string_lossy(), &["--wait"], 0, &expected)?;
+    output.lines().filter(|line| line.contains("node-1: install")).for_each(|line| println!("       {}", line.trim()));
+    cluster.await_commit(2).map(drop)
+}
