@@ -52,7 +52,10 @@ fn truncate_error(mut error: CommandError) -> CommandError {
     let truncate = |text: &mut String| *text = shorten_text(text, MAX_TEXT_LENGTH);
     [&mut error.report.summary, &mut error.report.state].into_iter().for_each(truncate);
     for list in [&mut error.report.reasons, &mut error.report.fix] {
-        list.truncate(MAX_LIST_LENGTH);
+        if list.len() > MAX_LIST_LENGTH {
+            let left_out = list.drain(MAX_LIST_LENGTH - 1..).count();
+            list.push(format!("and {left_out} more"));
+        }
         list.iter_mut().for_each(truncate);
     }
     error

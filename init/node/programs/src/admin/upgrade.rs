@@ -139,7 +139,7 @@ fn ensure_allowed(refusals: &[Refusal]) -> Result<(), MaintenanceError> {
 }
 
 fn explain_refusals(refusals: &[Refusal]) -> MaintenanceError {
-    refuse_with_reasons(refusals.iter().take(16).map(Refusal::to_string).collect())
+    refuse_with_reasons(refusals.iter().map(Refusal::to_string).collect())
 }
 
 /// Returns how many bytes came from the source.

@@ -189,7 +189,7 @@ fn frames_are_limited_by_kind() {
     let mut error = CommandError::new(Exit::Failure, &long_text, "why", "fix");
     error.report.reasons = vec![long_text; 20];
     let truncated = Frame::decode(&Frame::Failed(error).encode().unwrap_or_default());
-    assert!(matches!(truncated, Ok(Frame::Failed(_))), "{truncated:?}");
+    assert!(matches!(&truncated, Ok(Frame::Failed(it)) if it.report.reasons[7..] == ["and 13 more"]), "{truncated:?}");
 }
 
 #[test]
