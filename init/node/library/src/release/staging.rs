@@ -16,11 +16,13 @@ use common::sys::error::{Context, HostError};
 use common::sys::files::flush::flush_file;
 use common::sys::root::SystemRoot;
 use common::sys::{clock, files};
+use model::facts::DiskSpace;
 use model::slots::minor::MinorUpgrade;
 use model::slots::{Slot, SlotEvent, Slots};
 use model::upgrade::UpgradeOptions;
 use nix::fcntl::Flock;
 
+use crate::machine::disk::measure_disk_space;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::releases::locate_release_file;
 use crate::release::slot_table;
@@ -46,6 +48,13 @@ pub fn lock_maintenance(root: &SystemRoot) -> Result<Flock<File>, HostError> {
         ),
         _ => HostError::from(error).context(paths::RELEASES),
     })
+}
+
+/// Measures the space for the next release. It includes what an interrupted transfer has left, which the next one
+/// continues or overwrites.
+pub fn measure_space_for_release(root: &SystemRoot) -> Result<DiskSpace, HostError> {
+    let (disk, partial) = (measure_disk_space(root)?, root.path(paths::RELEASES).join(PARTIAL_FILE));
+    Ok(DiskSpace { available: disk.available + partial.symlink_metadata().map_or(0, |it| it.len()), ..disk })
 }
 
 /// A release whose signature and hash tree are verified, and whose image is still to be read.

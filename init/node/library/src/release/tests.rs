@@ -21,6 +21,7 @@ use sha2::{Digest as _, Sha256};
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::releases::locate_release_file;
 use crate::release::sample::TestMachine;
+use crate::release::staging::measure_space_for_release;
 use crate::release::staging::{IncomingRelease, find_run_end, lock_maintenance};
 
 fn count_files(machine: &TestMachine) -> usize {
@@ -93,6 +94,16 @@ fn release_is_flushed_in_parts_while_it_is_copied() {
         std::fs::read(machine.root.path(paths::RELEASES).join("incoming")).is_ok_and(|left| left == release[..8192])
     });
     assert!(has_first_part, "none of {} power cuts leaves the first part", cuts.len());
+}
+
+#[test]
+fn interrupted_transfer_does_not_take_the_space_of_its_continuation() {
+    let machine = TestMachine::create();
+    drop(lock_maintenance(&machine.root).unwrap());
+    // The file is sparse, and as long as the disk, so other tests' writes don't matter.
+    let total = measure_space_for_release(&machine.root).unwrap().total;
+    std::fs::File::create(machine.root.path(paths::RELEASES).join("incoming")).unwrap().set_len(total).unwrap();
+    assert!(measure_space_for_release(&machine.root).unwrap().available >= total);
 }
 
 #[test]

@@ -24,7 +24,6 @@ use model::upgrade::source::ReleaseSource;
 use model::upgrade::swap::list_programs;
 
 use crate::etcd::snapshots;
-use crate::machine::disk::measure_disk_space;
 use crate::release::channel::ReleaseChannel;
 use crate::release::local_blocks::LocalBlocks;
 use crate::release::release_store::ReleaseStore;
@@ -115,7 +114,7 @@ pub fn gather_facts(
         active: status.active,
         os_image: status.os_image,
         programs: list_programs(&this_node.expected_state(String::new())),
-        disk: measure_disk_space(root)?,
+        disk: staging::measure_space_for_release(root)?,
         snapshot_length: this_node.is_control_plane().then(|| snapshots::measure_database(root)),
         etcd_problem: None,
         ended_pods: Vec::new(),

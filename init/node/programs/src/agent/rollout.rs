@@ -35,8 +35,8 @@ use node::api_client::config_maps::CONFIG_MAPS_PATH;
 use node::api_client::watch::WatchTarget;
 use node::api_client::{ApiClient, RenewableApiClient};
 use node::etcd;
-use node::machine::disk::measure_disk_space;
 use node::release::releases::list_stored_files;
+use node::release::staging::measure_space_for_release;
 use node::state::{ThisNode, key_ring, revision};
 use node::upgrade::cluster::leases::LeaseController;
 use node::upgrade::cluster::steps::{self, StepHindrance};
@@ -323,7 +323,7 @@ impl Participant {
         }
         self.this_node.reload_settings(&self.root);
         let (root, status) = (&self.root, read_release_status(&self.root)?);
-        let spare_bytes = measure_disk_space(root)?.spare();
+        let spare_bytes = measure_space_for_release(root)?.spare();
         let mut report =
             NodeReport::new(&status, self.this_node.is_control_plane(), spare_bytes, list_stored_files(root))
                 .map_err(HostError::unexpected)?;
