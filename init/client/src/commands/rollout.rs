@@ -82,8 +82,12 @@ impl ControlPlanes {
             wait::sleep(POLL_INTERVAL);
         }
         let fix = format!("see what it waits for: kubeboot {}", self.status.command_line());
-        let error =
-            CommandError::new(Exit::Timeout, "The rollout has not ended", "nothing has happened for two hours", &fix);
+        let error = CommandError::new(
+            Exit::Timeout,
+            "The rollout has not ended",
+            "no step has begun or ended for two hours",
+            &fix,
+        );
         Err(error.with_state("It continues by itself."))
     }
 }

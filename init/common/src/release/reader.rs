@@ -40,8 +40,10 @@ pub fn open_regular_file(path: &Path) -> io::Result<File> {
 /// Reads the end of a release file, unverified.
 pub fn read_tail(reader: &mut dyn RangeReader) -> Result<ReleaseTail, ReleaseReadError> {
     let mut tail = ReleaseTail::allocate(reader.length()?)?;
-    if !tail.bytes.is_empty() {
-        reader.read_range(tail.offset, &mut tail.bytes)?;
+    // A download limits the time of each read, and an OS image's tail has several MiB.
+    reader.expect_reads_until(tail.offset + tail.bytes.len() as u64);
+    for (offset, chunk) in (tail.offset..).step_by(CHUNK_LENGTH).zip(tail.bytes.chunks_mut(CHUNK_LENGTH)) {
+        reader.read_range(offset, chunk)?;
     }
     Ok(tail)
 }

@@ -46,7 +46,9 @@ use crate::release::releases::locate_release_file;
 const ALPN_PROTOCOL: &[u8] = b"kubeboot-distribution/1";
 const LIMITS: ConnectionLimits = ConnectionLimits { max_connections: 32, max_per_source: 4, burst: 32, per_second: 8 };
 const MAX_RANGE_LENGTH: usize = 1 << 20;
-/// How long a handshake or one range may take.
+/// TLS hands over up to so many bytes at once.
+const TLS_RECORD_LENGTH: usize = 16 << 10;
+/// How long a handshake may take, and how long a server may be silent.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long one connection lasts, so that no slow node holds up another. The next one continues the transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -152,12 +154,15 @@ impl PeerDownload {
     }
 
     fn exchange(&mut self, request: &[u8], answer: &mut [u8]) -> io::Result<()> {
-        let limit = self.deadline.checked_sub(clock::monotonic()).ok_or(io::ErrorKind::TimedOut)?.min(STEP_TIMEOUT);
+        let limit = self.deadline.checked_sub(clock::monotonic()).ok_or(io::ErrorKind::TimedOut)?;
         let exchange = async {
             self.stream.write_all(request).await?;
             self.stream.flush().await?;
-            // rustls describes a closed connection with a link to its manual.
-            self.stream.read_exact(answer).await.map(drop).map_err(|error| error.kind().into())
+            for record in answer.chunks_mut(TLS_RECORD_LENGTH) {
+                // rustls describes a closed connection with a link to its manual.
+                timeout(STEP_TIMEOUT, self.stream.read_exact(record)).await?.map_err(|error| error.kind())?;
+            }
+            Ok(())
         };
         self.runtime.block_on(async { timeout(limit, exchange).await? })
     }
