@@ -15,9 +15,9 @@ use crate::scenarios::upgrade::cluster::UpgradeCluster;
 use crate::scenarios::upgrade::test_releases::describe_build;
 
 /// The release has so many random bytes, which the worker can't find in its own files.
-const BALLAST_LENGTH: u64 = 80 << 20;
-/// At this rate, they take more than eleven minutes.
-const KIB_PER_SECOND: u32 = 120;
+const BALLAST_LENGTH: u64 = 14 << 20;
+/// At this rate, they and the hash tree take over ten minutes, and one MiB takes longer than a server may be silent.
+const KIB_PER_SECOND: u32 = 24;
 
 pub(super) fn check_transfer(env: &mut TestEnvironment) -> Result<()> {
     let (release, ballast, cache) = (env.folder.join("new.release"), env.folder.join("ballast"), Cache::open()?);
@@ -29,7 +29,7 @@ pub(super) fn check_transfer(env: &mut TestEnvironment) -> Result<()> {
     let cluster = &mut UpgradeCluster::start(env, &[NodeRole::Worker])?;
     cluster.run_script(&format!(
         "nft 'add table inet slow; add chain inet slow input {{ type filter hook input priority 0; }}; \
-         add rule inet slow input tcp sport {} limit rate over {KIB_PER_SECOND} kbytes/second drop'",
+         add rule inet slow input tcp sport {} limit rate over {KIB_PER_SECOND} kbytes/second burst 64 kbytes drop'",
         ports::DISTRIBUTION
     ))?;
     let expected = ["MiB have arrived", "node-1: install is done", "has ended"];
