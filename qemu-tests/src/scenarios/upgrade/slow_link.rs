@@ -11,7 +11,7 @@ use image_builder::release::build_test_release;
 use image_builder::signing_keys::SigningKeyStore;
 
 use crate::scenario::TestEnvironment;
-use crate::scenarios::upgrade::cluster::UpgradeCluster;
+use crate::scenarios::upgrade::cluster::{QUICK_TRIAL, UpgradeCluster};
 use crate::scenarios::upgrade::test_releases::describe_build;
 
 /// The release has so many random bytes, which the worker can't find in its own files.
@@ -32,8 +32,12 @@ pub(super) fn check_transfer(env: &mut TestEnvironment) -> Result<()> {
          add rule inet slow input tcp sport {} limit rate over {KIB_PER_SECOND} kbytes/second burst 64 kbytes drop'",
         ports::DISTRIBUTION
     ))?;
-    let expected = ["MiB have arrived", "node-1: install is done", "has ended"];
-    let output = cluster.upgrade_cluster(&release.to_string_lossy(), &["--wait"], 0, &expected)?;
-    output.lines().filter(|line| line.contains("node-1: install")).for_each(|line| println!("       {}", line.trim()));
+    let path = release.to_string_lossy();
+    let command = cluster.spawn_at(0, &[&["upgrade", &path, "--cluster", "--wait"], &QUICK_TRIAL[..]].concat())?;
+    cluster.await_rollout(&["node-1: install begins"])?;
+    cluster.await_rollout(&["MiB have arrived"])?;
+    // A shipped release is compressed otherwise than one of the tests, so the rest may be hours of this link.
+    cluster.run_script("nft delete table inet slow")?;
+    cluster.finish(command, 0, &["node-1: install is done", "has ended"])?;
     cluster.await_commit(2).map(drop)
 }
