@@ -127,7 +127,7 @@ fn member_that_has_moved_and_missed_much_returns_through_another_one() {
     const MOVED: TestMember = TestMember { peer_url: "http://127.0.0.1:16387", ..SECOND };
     let folder = tempfile::tempdir().unwrap();
     let [first_data, first_log, data, log] = ["a", "a.log", "b", "b.log"].map(|name| folder.path().join(name));
-    let _first = FIRST.start(&first_data, &[], &first_log);
+    let first = FIRST.start(&first_data, &[], &first_log);
     FIRST.send_request(etcd::add_learner(SECOND.peer_url), &first_log);
     let second = SECOND.start(&data, &[FIRST], &log);
     let read = || ("/v3/kv/range", json!({"key": "a2V5", "serializable": true}));
@@ -136,6 +136,11 @@ fn member_that_has_moved_and_missed_much_returns_through_another_one() {
     for _ in 0..300 {
         FIRST.send_request(("/v3/kv/put", json!({"key": "a2V5", "value": "a2VwdA=="})), &first_log);
     }
+    // If the learner joined by a snapshot, the leader compacts nothing for 30 s, and could still send it all entries.
+    // After a restart, its log begins at its last snapshot.
+    drop(first);
+    let _first = FIRST.start(&first_data, &[], &first_log);
+    FIRST.send_request(read(), &first_log);
 
     let _moved = MOVED.start(&data, &[FIRST], &log);
     let client = reqwest::blocking::Client::builder().no_proxy().timeout(Duration::from_secs(3)).build().unwrap();
