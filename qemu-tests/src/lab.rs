@@ -36,6 +36,8 @@ pub struct Lab {
     pub profile: BuildProfile,
     /// Folder for the machines' files; removed at the end.
     pub folder: PathBuf,
+    /// Folder for the files of scenarios with large disks. It is never in memory, and is removed at the end.
+    pub large_disk_folder: PathBuf,
     /// Disk of a machine that was bootstrapped, became Ready and was shut down. It is created when first needed.
     bootstrapped_disk: Mutex<Option<PathBuf>>,
     /// For each first boot of a founder, the time until Ready divided by the time until kubeboot's first unit
@@ -53,6 +55,7 @@ impl Lab {
         test_image: &TestImage,
         backends: Vec<Box<dyn Backend>>,
         folder: PathBuf,
+        large_disk_folder: PathBuf,
     ) -> Result<Self> {
         std::fs::create_dir_all(&folder).with_context(|| format!("can't create {}", folder.display()))?;
         let kubectl = folder.join("kubectl");
@@ -67,6 +70,7 @@ impl Lab {
             kubeboot: test_image.kubeboot_binary.clone(),
             profile: test_image.profile,
             folder,
+            large_disk_folder,
             bootstrapped_disk: Mutex::new(None),
             boot_time_ratios: Mutex::new(Vec::new()),
         })

@@ -205,7 +205,8 @@ fn run_job(labs: &Arc<Labs>, job: ScenarioJob) -> JobOutcome {
             return JobOutcome::Failed(format!("{error:#}"));
         }
     };
-    let folder = lab.folder.join(format!("{}-{}", slugify(name), job.seed));
+    let parent = if job.scenario.requirements.large_disks { &lab.large_disk_folder } else { &lab.folder };
+    let folder = parent.join(format!("{}-{}", slugify(name), job.seed));
     let is_quick = labs.values().any(|lab| lab.profile == BuildProfile::Quick);
     let (labs, env_folder) = (Arc::clone(labs), folder.clone());
     let limit = job.scenario.requirements.timeout;

@@ -42,6 +42,8 @@ pub struct Requirements {
     pub light_machine_count: u8,
     /// Memory of each machine, in MiB.
     pub memory_mib: u32,
+    /// The machines write so much that their disks don't fit into the host's memory beside them.
+    pub large_disks: bool,
     /// The factory release in the machines' image.
     pub release: TestRelease,
     /// The factory release of machines started with [`TestEnvironment::start_joining_release`], if there are any.
@@ -67,6 +69,7 @@ pub const ONE_MACHINE: Requirements = Requirements {
     machine_count: 1,
     light_machine_count: 0,
     memory_mib: 2048,
+    large_disks: false,
     release: TestRelease::Default,
     joining_release: None,
     conformance_tests: false,

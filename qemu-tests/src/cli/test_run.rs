@@ -195,11 +195,12 @@ fn find_median(mut values: Vec<f64>) -> Option<f64> {
     Some(values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]))
 }
 
-/// A run with machines: its directory, and the process that removes it at the end.
+/// A run with machines: its directories, and the processes that remove them at the end.
 pub(super) struct TestRun {
     cache: Cache,
     folder: PathBuf,
-    _cleanup: CleanupProcess,
+    large_disk_folder: PathBuf,
+    _cleanups: [CleanupProcess; 2],
 }
 
 impl TestRun {
@@ -207,9 +208,10 @@ impl TestRun {
         check_prerequisites()?;
         host::ensure_packages(&["curl", "fdisk", "iproute2", "nftables", "systemd", "util-linux"])?;
         let cache = Cache::open()?;
-        let folder = choose_disk_folder(cache.root()).join(std::process::id().to_string());
-        let cleanup = CleanupProcess::start(&folder)?;
-        Ok(Self { cache, folder, _cleanup: cleanup })
+        let [folder, large_disk_folder] = [choose_disk_folder(cache.root()), cache.root().join("large-disks")]
+            .map(|parent| parent.join(std::process::id().to_string()));
+        let cleanups = [CleanupProcess::start(&folder)?, CleanupProcess::start(&large_disk_folder)?];
+        Ok(Self { cache, folder, large_disk_folder, _cleanups: cleanups })
     }
 
     /// Prepares everything that machines with this release need.
@@ -226,7 +228,7 @@ impl TestRun {
         if options.backend != Some(BackendKind::Uml) {
             backends.push(Box::new(QemuBackend::new(&self.cache, test_image.tools.clone(), test_image.image.clone())?));
         }
-        Lab::new(release, &test_image, backends, self.folder.join(release.name()))
+        Lab::new(release, &test_image, backends, self.folder.join(release.name()), self.large_disk_folder.clone())
     }
 }
 

@@ -213,6 +213,8 @@ pub const SCENARIOS: &[Scenario] = &[
         let mut scenario = define_rollouts(name, 5, five_machines::check_rollouts);
         // It builds an OS image, and has seven rollouts.
         scenario.requirements.timeout = Duration::from_secs(150 * 60);
+        // With an OS image and a second release on each disk, machines and disks take more than 24 GiB.
+        scenario.requirements.large_disks = true;
         scenario
     },
     define_rollouts(
