@@ -238,11 +238,13 @@ pub const SCENARIOS: &[Scenario] = &[
         2,
         unattended::check_channel,
     ),
-    define_minor(
-        "Cluster upgrade: five machines take a minor version, go back, and take it again",
-        5,
-        minor::check_five_machines,
-    ),
+    {
+        let name = "Cluster upgrade: five machines take a minor version, go back, and take it again";
+        let mut scenario = define_minor(name, 5, minor::check_five_machines);
+        // Each disk holds the programs and container images of two versions of Kubernetes.
+        scenario.requirements.large_disks = true;
+        scenario
+    },
     define_minor(
         "Cluster upgrade: a minor version finishes by its timer, and a snapshot leads back",
         2,
