@@ -51,6 +51,7 @@ enum Command {
     /// Build the binaries of a release, unless they are in the cache
     Components(SourceArgs),
     /// Build a signed release file, unless it is in the cache
+    #[command(override_usage = "image/release [OPTIONS]")]
     #[command(after_help = "Example:\n  image/release --build 2 --output next.release")]
     Release {
         #[command(flatten)]
@@ -71,6 +72,7 @@ enum Command {
         key: SigningKeyName,
     },
     /// Add a release, OS images, installers and the command to a folder for a web server, and sign its index
+    #[command(override_usage = "image/publish [OPTIONS] <FOLDER>")]
     #[command(after_help = "Examples:\n  \
         image/publish www --url https://mirror.example.org/kubeboot\n  \
         image/publish www --url https://mirror.example.org/kubeboot --build 2 --os-version 2\n  \
@@ -85,6 +87,7 @@ enum Command {
     /// Create the tools tree (mkosi, QEMU), unless it is in the cache
     Tools,
     /// Build the disk image, unless it is in the cache
+    #[command(override_usage = "image/build [OPTIONS]")]
     #[command(after_help = "Examples:\n  \
         image/build                                               the image for virtual machines, in the cache\n  \
         image/build --platform metal --format iso --output kubeboot.iso      an installer for a stick or a virtual CD\n  \
@@ -96,6 +99,7 @@ enum Command {
         image/build --profile debug --format qcow2 --output k.qcow2")]
     Image(BuildArgs),
     /// Boot the disk image and wait until its node is Ready
+    #[command(override_usage = "image/boot [OPTIONS] [KEY=VALUE]...")]
     #[command(after_help = "Examples:\n  \
         image/boot kubeboot.role=init                             a cluster of one, with a kubeconfig\n  \
         image/boot --workers 2                                    a cluster of three\n  \
