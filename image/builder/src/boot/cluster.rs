@@ -96,7 +96,7 @@ impl BootedCluster {
         interrupts: &SignalFd,
     ) -> Result<ClusterDescription> {
         let (mut command, answer) = (tools.command("env"), self.folder.join("cluster.json"));
-        if accelerator == Accelerator::Tcg && !keeps_real_time(options) {
+        if accelerator == Accelerator::Tcg && !options.hardware.real_time {
             command.env("KUBEBOOT_FAKETIME_LIBRARY", SlowClock::install(cache)?.library());
         }
         confine(&mut command, &self.folder).arg(&self.kubeboot).args([
@@ -164,11 +164,6 @@ impl BootedCluster {
     }
 }
 
-/// A single machine becomes Ready in real time, and its user then needs no libfaketime and sees the right time.
-fn keeps_real_time(options: &BootOptions) -> bool {
-    options.hardware.real_time || options.workers + options.control_planes == 1
-}
-
 fn list_flags(options: &BootOptions, accelerator: Accelerator) -> Vec<String> {
     let hardware = &options.hardware;
     let mut flags = vec![
@@ -180,8 +175,7 @@ fn list_flags(options: &BootOptions, accelerator: Accelerator) -> Vec<String> {
         format!("--timeout={}", options.timeout.min(u32::MAX.into())),
     ];
     flags.extend(hardware.cpu_model.iter().map(|model| format!("--cpu-model={model}")));
-    let switches =
-        [("--real-time", keeps_real_time(options)), ("--direct", options.direct), ("--verbose", options.verbose)];
+    let switches = [("--real-time", hardware.real_time), ("--direct", options.direct), ("--verbose", options.verbose)];
     flags.extend(switches.iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| (*flag).to_owned()));
     flags
 }
