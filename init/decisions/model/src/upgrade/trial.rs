@@ -25,6 +25,9 @@ const COMPARISON_GRACE: Duration = Duration::from_secs(60);
 const LOCAL_PROGRAMS: [&str; 3] = ["containerd", "etcd", "kubelet"];
 /// How long a healthy node may take to put a setting into effect. The API server asks an issuer every 10 s.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long a kubelet that has just started may take to register its Node. No other does so, and the reboot that helps
+/// is refused until the trial has ended.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A longer time between two observations shows that the machine was paused. Its Node is then no longer Ready.
 const MAX_INTERVAL: Duration = Duration::from_secs(45);
 /// The same for the first observation, which includes the swap.
@@ -76,6 +79,7 @@ pub struct Trial {
     max_interval: Duration,
     passing_since: Option<Duration>,
     lacks_effect_since: Option<Duration>,
+    lacks_node_since: Option<Duration>,
     /// None if progress gives no more time.
     progress: Option<Progress>,
     crashes: BTreeMap<String, u32>,
@@ -123,6 +127,7 @@ impl Trial {
             max_interval: MAX_FIRST_INTERVAL,
             passing_since: None,
             lacks_effect_since: None,
+            lacks_node_since: None,
             progress: options.follows_progress().then(Progress::default),
             crashes: BTreeMap::new(),
             last_disturbance: None,
@@ -184,6 +189,8 @@ impl Trial {
             self.deadline = self.deadline.max((now + self.timeout / 2).min(self.timeout * MAX_TIMEOUTS));
         }
         self.lacks_effect_since = seen.lacks_effect.then(|| self.lacks_effect_since.unwrap_or(now));
+        let lacks_node = seen.disturbance == Some(Disturbance::NodeDeleted);
+        self.lacks_node_since = lacks_node.then(|| self.lacks_node_since.unwrap_or(now));
         let is_excused = self.ignores_other_nodes && seen.crashes.is_empty() && seen.fails_only_remotely();
         let Some(problem) = seen.describe_problem().filter(|_| !is_excused) else {
             let since = *self.passing_since.get_or_insert(now);
@@ -209,7 +216,9 @@ impl Trial {
             return fail(FailureCause::Timeout { check }, format!("after {} s, {problem}", now.as_secs()));
         }
         // The release itself may have cut the node off, and then it must be gone before the node's pods are evicted.
-        let is_over = now >= self.timeout * MAX_TIMEOUTS || self.time_without_cluster >= self.timeout;
+        let is_over = now >= self.timeout * MAX_TIMEOUTS
+            || self.time_without_cluster >= self.timeout
+            || self.lacks_node_since.is_some_and(|since| now - since >= REGISTRATION_TIMEOUT);
         let disturbance = self.last_disturbance.as_ref().filter(|_| is_over)?;
         let is_cut_off = matches!(seen.disturbance, Some(Disturbance::ClusterAway(_)));
         Some(TrialOutcome::Unclear { reason: format!("{disturbance}; {problem}"), is_cut_off })
@@ -404,7 +413,7 @@ mod tests {
     #[test]
     fn deleted_node_gives_no_verdict_and_excuses_no_crash() {
         let run = |crashed| run_trial(|_| observe(true, crashed, Some(Disturbance::NodeDeleted)));
-        assert!(matches!(run(None), (TrialOutcome::Unclear { is_cut_off: false, .. }, 240)));
+        assert!(matches!(run(None), (TrialOutcome::Unclear { is_cut_off: false, .. }, 60)));
         assert!(matches!(run(Some("kubelet")), (TrialOutcome::Failed(_), 2)));
     }
 

@@ -129,9 +129,11 @@ pub fn observe_baseline<E>(
         // On a busy node the probe pod starts slowly, and a trial without it would miss a broken runtime. On a machine
         // that has just booted, checks fail without being broken.
         let awaits_probe = observer.probe_pod.is_some() && !baseline.has_passed(&CheckId::NewPod);
+        // What needs a deleted Node does not pass later either.
+        let is_final = observer.lacks_node || (earlier.is_none() && !awaits_probe);
         let waited = system.now() - start;
         if waited.as_secs() >= options.timeout.into()
-            || (waited >= BASELINE_TIMEOUT && earlier.is_none() && !awaits_probe && !system.is_booting())
+            || (waited >= BASELINE_TIMEOUT && is_final && !system.is_booting())
         {
             return Ok(Baseline { missed, ..baseline });
         }

@@ -136,6 +136,19 @@ fn trial_on_a_slow_disk_counts_as_interrupted() {
     assert_left(&node, "the trial was interrupted: the disk is slow; the check api fails: no answer");
 }
 
+/// The reboot that registers the Node again has to wait for the end of the change.
+#[test]
+fn no_phase_waits_its_whole_timeout_for_a_deleted_node() {
+    let node = try_live(|at| Some(if at.second < 5 { Fault::Check("new-pod") } else { Fault::NodeDeleted }));
+    assert_left(&node, "the trial was interrupted: the Node was deleted; the check kubelet fails: no answer");
+    assert_eq!(node.second.get(), 45 + 60 + 45);
+}
+
+#[test]
+fn node_that_its_restarted_kubelet_registers_again_passes() {
+    assert_committed(&try_live(|at| (at.has_revision && at.second < 50).then_some(Fault::NodeDeleted)), 110);
+}
+
 #[test]
 fn outcome_waits_until_the_node_has_recovered() {
     let node = try_live(|at| match at.has_revision {

@@ -64,6 +64,8 @@ pub enum Fault {
     Crash(&'static str),
     /// The check `api` fails because of it.
     Surroundings(Disturbance),
+    /// The Node is gone, so the checks `kubelet` and `new-pod` fail.
+    NodeDeleted,
     /// The kubelet starts the containers of all pods again.
     PodsRestarted,
     /// A step of a swap fails, or the switch to other settings.
@@ -273,7 +275,9 @@ impl TrialSystem for FakeSystem {
             }
             _ => "",
         };
-        let run = |check: &str| if check == failing { Err("no answer".to_owned()) } else { Ok(String::new()) };
+        observer.lacks_node = self.find_fault() == Some(Fault::NodeDeleted);
+        let fails = |check: &str| check == failing || (observer.lacks_node && ["kubelet", "new-pod"].contains(&check));
+        let run = |check: &str| if fails(check) { Err("no answer".to_owned()) } else { Ok(String::new()) };
         let count = CHECKS.len() - usize::from(self.find_fault() == Some(Fault::WorkloadGone));
         CHECKS[..count].iter().map(|check| HealthCheckResult::new((*check).to_owned(), run(check))).collect()
     }
