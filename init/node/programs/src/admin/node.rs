@@ -48,7 +48,7 @@ pub(super) fn maintain_node(
         return Err(refuse("an upgrade or a rollback has not ended", "wait for it, or add --force."));
     }
     let check_etcd = || match is_checked && this_node.is_control_plane() {
-        true => check_control_plane_may_stop(root, this_node),
+        true => check_control_plane_may_stop(root, this_node, action),
         false => Ok(()),
     };
     check_etcd()?;
@@ -124,22 +124,42 @@ fn is_api_ready(root: &SystemRoot, this_node: &ThisNode) -> bool {
 }
 
 /// The holder of the upgrade lease may stop its etcd at any moment, although that still answers.
-fn check_control_plane_may_stop(root: &SystemRoot, this_node: &ThisNode) -> Result<(), MaintenanceError> {
+fn check_control_plane_may_stop(
+    root: &SystemRoot,
+    this_node: &ThisNode,
+    action: NodeAction,
+) -> Result<(), MaintenanceError> {
     // A reboot is the printed fix for a member that is down.
     if let Err(error) = etcd::check_other_control_planes(root, this_node)
         && !etcd::is_only_own_member_down(root, &this_node.node, MEMBER_TIMEOUT)
     {
         return Err(refuse(error, &format!("{ETCD_HEALTH_FIX}, or add --force.")));
     }
-    store::find_lease_holder(root, this_node).map_or(Ok(()), |holder| {
+    let name = &this_node.node.name;
+    let lacks_node = || this_node.api_client(root).is_ok_and(|api| matches!(api.read_node(name), Ok(None)));
+    let holder = store::find_lease_holder(root, this_node);
+    holder.filter(|holder| !is_reboot_awaited(holder, name, action, lacks_node)).map_or(Ok(()), |holder| {
         let (reason, fix) = refuse_stop_beside_holder(&holder);
         Err(refuse(reason, &fix.to_string()))
     })
 }
 
+/// A holder reports the end of its step on its Node. If that was deleted, the lease lasts until a boot registers it.
+fn is_reboot_awaited(holder: &str, own_name: &str, action: NodeAction, lacks_node: impl Fn() -> bool) -> bool {
+    action == NodeAction::Reboot && holder == own_name && lacks_node()
+}
+
 #[cfg(test)]
 mod tests {
     use crate::admin::node::*;
+
+    #[test]
+    fn lease_allows_only_the_reboot_of_its_holder_whose_node_was_deleted() {
+        assert!(is_reboot_awaited("cp-1", "cp-1", NodeAction::Reboot, || true));
+        assert!(!is_reboot_awaited("cp-1", "cp-1", NodeAction::Reboot, || false));
+        assert!(!is_reboot_awaited("cp-2", "cp-1", NodeAction::Reboot, || true));
+        assert!(!is_reboot_awaited("cp-1", "cp-1", NodeAction::Shutdown, || true));
+    }
 
     #[test]
     fn without_var_only_the_named_node_stops_and_only_without_a_drain() {
