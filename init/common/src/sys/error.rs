@@ -49,6 +49,8 @@ pub enum ErrorCause {
     /// Nothing listens on the port, or the caller has no permission.
     Refused,
     TimedOut,
+    /// Other maintenance of this machine has not ended.
+    Busy,
     Other,
 }
 
@@ -140,6 +142,9 @@ impl ErrorCause {
                 Some("restart the machine: /var became read-only, as it does after a fault of its disk")
             }
             ErrorCause::DiskFault => Some("replace the disk: it reports input/output errors"),
+            ErrorCause::Busy => {
+                Some("wait for its end, and run the command again. To see it, with the same --node: kubeboot status")
+            }
             ErrorCause::Refused | ErrorCause::TimedOut | ErrorCause::Other => None,
         }
     }

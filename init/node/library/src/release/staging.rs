@@ -12,7 +12,7 @@ use base::release::manifest::{BLOCK_SIZE, Digest};
 use base::release::verity::BlockVerifier;
 use base::release::{ReleaseKeys, ReleaseReadError, ReleaseTail, ReleaseVersion, VerifiedRelease};
 use common::release::reader::{RangeReader, read_tail};
-use common::sys::error::{Context, HostError};
+use common::sys::error::{Context, ErrorCause, HostError};
 use common::sys::files::flush::flush_file;
 use common::sys::root::SystemRoot;
 use common::sys::{clock, files};
@@ -43,9 +43,10 @@ pub fn lock_maintenance(root: &SystemRoot) -> Result<Flock<File>, HostError> {
         files::create_directory(&folder, 0o700).and_then(|()| files::sync_parent(&folder)).context(paths::RELEASES)?;
     }
     files::lock_directory(&folder, Duration::from_secs(2)).map_err(|error| match error.kind() {
-        io::ErrorKind::TimedOut => HostError::unexpected(
-            "another request is staging a release or draining this node, or settings are on trial",
-        ),
+        io::ErrorKind::TimedOut => HostError::Classified {
+            cause: ErrorCause::Busy,
+            error: "another request is staging a release or draining this node, or settings are on trial".into(),
+        },
         _ => HostError::from(error).context(paths::RELEASES),
     })
 }

@@ -97,6 +97,14 @@ fn release_is_flushed_in_parts_while_it_is_copied() {
 }
 
 #[test]
+fn second_request_for_maintenance_is_told_to_wait() {
+    let machine = TestMachine::create();
+    let _first = lock_maintenance(&machine.root).unwrap();
+    let fix = lock_maintenance(&machine.root).unwrap_err().root_cause().suggest_fix();
+    assert!(fix.is_some_and(|fix| fix.starts_with("wait ")), "{fix:?}");
+}
+
+#[test]
 fn interrupted_transfer_does_not_take_the_space_of_its_continuation() {
     let machine = TestMachine::create();
     drop(lock_maintenance(&machine.root).unwrap());
