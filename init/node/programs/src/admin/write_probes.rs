@@ -9,7 +9,7 @@ use coordination::cluster_status::webhook::{
 use coordination::fencing::{FENCE_KEY, REPORT_KEY, plan_lift};
 use model::cluster_records::objects::{KIND_LABEL, NODE_KIND, format_node_object_name};
 use node::api_client::config_maps::CONFIG_MAPS_PATH;
-use node::api_client::{ApiClient, ApiError, conflict_to_none};
+use node::api_client::{ApiClient, ApiError, conflict_to_none, not_found_to_none};
 use serde_json::json;
 
 const ADMISSION_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -23,7 +23,9 @@ pub(super) fn find_write_failure(api: &ApiClient, kind: ProbedKind, own_name: &s
         ProbedKind::Node => api.dry_run_merge_patch(&format_node_path(own_name), &json!({})).map(drop),
         ProbedKind::Fence => {
             let patch = json!({"metadata": {"labels": {REPORT_KEY: ""}, "annotations": {REPORT_KEY: "{}"}}});
-            api.dry_run_merge_patch(&format!("{}/status", format_node_path(own_name)), &patch).map(drop)
+            // A deleted Node has a finding of its own.
+            not_found_to_none(api.dry_run_merge_patch(&format!("{}/status", format_node_path(own_name)), &patch))
+                .map(drop)
         }
     };
     explain_write_failure(api, kind, &written.err()?.into())
@@ -33,7 +35,7 @@ pub(super) fn find_write_failure(api: &ApiClient, kind: ProbedKind, own_name: &s
 pub(super) fn find_fence_failure(api: &ApiClient, own_name: &str, fences_automatically: bool) -> Option<WriteFailure> {
     let lift = |node: Node| {
         let written = api.dry_run_merge_patch(&format_node_path(&node.metadata.name), &plan_lift(&node)?);
-        explain_write_failure(api, ProbedKind::Fence, &conflict_to_none(written).err()?.into())
+        explain_write_failure(api, ProbedKind::Fence, &conflict_to_none(not_found_to_none(written)).err()?.into())
     };
     let refused = api.find_item(&format!("{NODES_PATH}?labelSelector={FENCE_KEY}"), lift).ok().flatten();
     refused.or_else(|| fences_automatically.then(|| find_write_failure(api, ProbedKind::Fence, own_name))?)
@@ -116,6 +118,15 @@ mod tests {
         let text = explain_write_failure(&api, ProbedKind::Record, &error).unwrap().error;
         assert!(text.starts_with("the API server answers reads"), "{text}");
         assert!(text.ends_with("are in mutatingwebhookconfiguration slow"), "{text}");
+    }
+
+    #[test]
+    fn deleted_node_is_no_fault_of_admission() {
+        let authority = create_authority();
+        let script = vec![(404, json!({"message": "nodes \"cp-1\" not found"})), (403, json!({"message": "denied"}))];
+        let (server, _thread) = start_server(&authority, script);
+        let api = create_client(&authority, &server);
+        assert_eq!([(); 2].map(|()| find_write_failure(&api, ProbedKind::Fence, "cp-1").is_some()), [false, true]);
     }
 
     #[test]
