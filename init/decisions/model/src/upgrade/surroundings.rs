@@ -58,7 +58,9 @@ impl Disturbance {
         match self {
             // A `kubeboot boot` that crashes configures no network, so a cluster out of reach must not excuse it.
             Disturbance::ClusterAway(_) => !matches!(program, "kubeboot" | "containerd"),
-            Disturbance::NodeDeleted | Disturbance::Paused(_) => false,
+            // flanneld exits if it finds no Node at its start, and kube-proxy when its Node goes.
+            Disturbance::NodeDeleted => matches!(program, "flanneld" | "kube-proxy"),
+            Disturbance::Paused(_) => false,
             Disturbance::DiskFull(_) | Disturbance::DiskSlow | Disturbance::ClockSet(_) => true,
         }
     }

@@ -411,9 +411,10 @@ mod tests {
     }
 
     #[test]
-    fn deleted_node_gives_no_verdict_and_excuses_no_crash() {
+    fn deleted_node_gives_no_verdict_and_excuses_only_programs_that_need_it() {
         let run = |crashed| run_trial(|_| observe(true, crashed, Some(Disturbance::NodeDeleted)));
         assert!(matches!(run(None), (TrialOutcome::Unclear { is_cut_off: false, .. }, 60)));
+        assert!(matches!(run(Some("flanneld")), (TrialOutcome::Unclear { .. }, 60)));
         assert!(matches!(run(Some("kubelet")), (TrialOutcome::Failed(_), 2)));
     }
 
