@@ -94,6 +94,8 @@ pub struct Baseline {
     pub passes: BTreeMap<CheckId, bool>,
     /// The checks of an earlier baseline that still failed when the time was over.
     pub missed: Vec<HealthCheckResult>,
+    /// Whether the Node was missing when the time was over. A trial would then check almost nothing.
+    pub lacks_node: bool,
 }
 
 impl Baseline {
@@ -135,7 +137,7 @@ pub fn observe_baseline<E>(
         if waited.as_secs() >= options.timeout.into()
             || (waited >= BASELINE_TIMEOUT && is_final && !system.is_booting())
         {
-            return Ok(Baseline { missed, ..baseline });
+            return Ok(Baseline { missed, lacks_node: observer.lacks_node, ..baseline });
         }
         system.sleep(CHECK_INTERVAL);
     }

@@ -139,9 +139,16 @@ fn trial_on_a_slow_disk_counts_as_interrupted() {
 /// The reboot that registers the Node again has to wait for the end of the change.
 #[test]
 fn no_phase_waits_its_whole_timeout_for_a_deleted_node() {
-    let node = try_live(|at| Some(if at.second < 5 { Fault::Check("new-pod") } else { Fault::NodeDeleted }));
+    let node = try_live(|at| (at.has_revision || at.second > 0).then_some(Fault::NodeDeleted));
     assert_left(&node, "the trial was interrupted: the Node was deleted; the check kubelet fails: no answer");
-    assert_eq!(node.second.get(), 45 + 60 + 45);
+    assert_eq!(node.second.get(), 60 + 45);
+}
+
+#[test]
+fn nothing_is_changed_on_a_machine_without_a_node() {
+    let node = try_live(|_| Some(Fault::NodeDeleted));
+    assert_left(&node, "the trial was interrupted before any change: the Node was deleted");
+    assert_eq!((node.list_actions().as_str(), node.second.get()), ("", 45));
 }
 
 #[test]

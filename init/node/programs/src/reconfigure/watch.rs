@@ -8,9 +8,11 @@ use std::time::Duration;
 use base::check::CheckId;
 use common::sys::error::HostError;
 use configuration::settings::Settings;
+use coordination::rollout::settings::record::INTERRUPTED_TRIAL;
 use model::disk::volumes::DiskPurpose;
 use model::health::{HealthCheckResult, passes};
 use model::upgrade::checks::ReleaseProcess;
+use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::list_programs;
 use model::upgrade::trial::{Observation, Trial, TrialOutcome};
 use node::upgrade::observer::TrialObserver;
@@ -40,8 +42,12 @@ pub(super) struct WatchedSettings<'a> {
 impl<'a> WatchedSettings<'a> {
     /// Observes the node before the change.
     pub(super) fn before_change(change: &'a Change<'a>, restarts: &BTreeSet<&str>) -> Result<Self, HostError> {
-        let baseline = observe_checks(change, None)?.select(true);
-        let mut watched = Self::new(change, baseline);
+        let baseline = observe_checks(change, None)?;
+        if baseline.lacks_node {
+            let error = HostError::unexpected(Disturbance::NodeDeleted);
+            return Err(error.context(format!("{INTERRUPTED_TRIAL} before any change")));
+        }
+        let mut watched = Self::new(change, baseline.select(true));
         watched.ineffective = change.system.check_effects(&change.this_node);
         watched.restarts = list_programs(&change.this_node.expected_state(String::new()));
         watched.restarts.retain(|program| restarts.contains(program));

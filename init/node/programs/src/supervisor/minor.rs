@@ -9,6 +9,7 @@ use common::sys::error::HostError;
 use model::etcd::snapshots::parse_snapshot_number;
 use model::slots::minor::{MinorStep, MinorUpgrade};
 use model::slots::{Slot, SlotContent, Slots};
+use model::upgrade::surroundings::Disturbance;
 use model::upgrade::swap::{SwapStep, plan_swap};
 use model::upgrade::trial::TrialOutcome;
 use node::etcd::snapshots;
@@ -34,8 +35,11 @@ impl Supervisor {
             return self.end_minor_step(slot, manifest, Some(LEASE_LOST.to_owned()));
         }
         // The release's own trial may be days ago.
-        let passing = self.observe_baseline(&mut observer, content, None)?.select(true);
+        let baseline = self.observe_baseline(&mut observer, content, None)?;
         drop(observer.probe_pod.take());
+        if baseline.lacks_node {
+            return self.end_minor_step(slot, manifest, Some(Disturbance::NodeDeleted.to_string()));
+        }
         let lock = staging::lock_maintenance(&self.root)?;
         if requested == MinorStep::Complete
             && let Err(error) = self.drain_node(&observer.this_node, content)
@@ -47,7 +51,7 @@ impl Supervisor {
         }
         let last_snapshot = snapshots::list_snapshots(&self.root).pop().and_then(|it| parse_snapshot_number(&it.name));
         let slots = slot_table::update_slots(&self.root, |slots| {
-            slots.slots.entry(slot).and_modify(|content| content.baseline = Some(passing));
+            slots.slots.entry(slot).and_modify(|content| content.baseline = Some(baseline.select(true)));
             slots.finish_minor_upgrade(slot, manifest.lowest_allowed, last_snapshot.unwrap_or_default())
         })?;
         // The new kubelet is on trial: the table on disk keeps the old one until the checks have passed.

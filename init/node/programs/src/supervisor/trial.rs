@@ -51,6 +51,9 @@ impl Supervisor {
             baseline => baseline.context(&waits)?,
         };
         self.vain_waits = 0;
+        if baseline.lacks_node && !content.options.waives_health() {
+            return self.record_event(release, SlotEvent::Cancel, &Disturbance::NodeDeleted.to_string()).map(drop);
+        }
         // A workload that the first trial left out may be in a crash loop.
         if let Some(first) = &content.baseline {
             baseline.passes.iter_mut().for_each(|(check, pass)| *pass &= !check.is_workload() || first.contains(check));
@@ -92,7 +95,7 @@ impl Supervisor {
         Ok(true)
     }
 
-    /// A repeated trial waits until the node is as healthy as before the first.
+    /// A repeated trial waits until the node is as healthy as before the first, unless its Node was deleted.
     pub(super) fn observe_baseline(
         &mut self,
         observer: &mut TrialObserver,
@@ -121,7 +124,7 @@ impl Supervisor {
             missed.inspect(|it| self.announce(format!("the trial waits for {}: {}", it.check, it.observed)));
             Ok::<_, HostError>(true)
         })?;
-        if baseline.missed.is_empty() {
+        if baseline.missed.is_empty() || (baseline.lacks_node && !content.options.waives_health()) {
             return Ok(baseline);
         }
         self.vain_waits += 1;

@@ -72,6 +72,14 @@ fn finish_does_not_begin_without_the_lease() {
 }
 
 #[test]
+fn finish_does_not_begin_without_a_node() {
+    let node = install_new_minor();
+    let problem = take_step(&node, MinorStep::Finished, |_| Some(Fault::NodeDeleted));
+    assert_eq!(problem.as_deref(), Some("the Node was deleted"));
+    assert_eq!(read_progress(&node), ([37, 37, 37], MinorStep::Emulated));
+}
+
+#[test]
 fn failed_finish_is_not_undone_and_stays_due() {
     let node = install_new_minor();
     let problem =

@@ -352,6 +352,12 @@ fn node_without_its_lease_neither_begins_nor_commits() {
 }
 
 #[test]
+fn trial_does_not_begin_if_the_node_was_deleted_before_the_probe_pod_ran() {
+    let node = upgrade(LEASED, |at| Some(if at.second < 5 { Fault::Check("new-pod") } else { Fault::NodeDeleted }));
+    assert_outcome(&node, "staged", "the Node was deleted");
+}
+
+#[test]
 fn first_boot_after_a_live_trial_still_counts() {
     for (fault, states) in [
         (Fault::Boot, "trial committed suspect condemned"),
